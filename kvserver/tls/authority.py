@@ -1,5 +1,5 @@
-"""Creates certificate authorities (CAs) and issues certificates, for the operator and for
-`keydeck init`. Times are Unix seconds."""
+"""Creates certificate authorities (CAs) and issues certificates, for the Kubernetes operator and
+for `keydeck init`. Times are Unix seconds."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from kvserver.tls.self_signed import general_name
 
 AUTHORITY_SECONDS = 10 * 365 * 24 * 3600.0
 CLOCK_SKEW_SECONDS = 300.0
+"""A certificate is valid up to this long before its creation, in case another clock is behind."""
+COMMON_NAME_LENGTH_MAX = 64
 AUTHORITY_KEY_USAGE = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -84,8 +86,8 @@ def is_current(
 ) -> bool:
     """Whether the certificate in `files` (`ca.crt`, `tls.crt` and `tls.key`) needs no renewal.
 
-    It must be intact, belong to `authority`, and name exactly `hosts`. It must also be valid
-    already, and have more than a third of its lifetime left."""
+    That is the case if it is intact, belongs to `authority`, names exactly `hosts`, is valid at
+    `now`, and has more than a third of its lifetime left."""
     certificate = load_certificate(KeyPair(files.get("tls.crt", b""), files.get("tls.key", b"")))
     if certificate is None or files.get("ca.crt") != authority.certificate:
         return False
@@ -120,7 +122,10 @@ def _private_key(pair: KeyPair) -> ec.EllipticCurvePrivateKey:
 
 
 def _name(common_name: str) -> x509.Name:
-    parts = {NameOID.ORGANIZATION_NAME: "Keydeck", NameOID.COMMON_NAME: common_name[:64]}
+    parts = {
+        NameOID.ORGANIZATION_NAME: "Keydeck",
+        NameOID.COMMON_NAME: common_name[:COMMON_NAME_LENGTH_MAX],
+    }
     return x509.Name([x509.NameAttribute(oid, text) for oid, text in parts.items() if text])
 
 

@@ -1,4 +1,7 @@
-"""Checks the certificates of a finished handshake (spec/config.md §5 rules 5-7).
+"""Checks the other side's certificates after a TLS handshake (spec/config.md §5 rules 5-7).
+
+The checks are whether the name is allowed, and whether a certificate revocation list (CRL) contains
+a certificate of the chain.
 
 A `Leaf` is the other side's own certificate, as the dictionary that `SSLObject.getpeercert()`
 returns. The certificates of a chain are DER bytes. `cryptography` is imported on demand, because
@@ -51,7 +54,8 @@ def _covers(pattern: str, name: str) -> bool:
 
 
 def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Parse an IP address, ignoring zone and brackets. IPv4-mapped addresses become IPv4."""
+    """Parse an IP address, ignoring zone and brackets. IPv4-mapped addresses become IPv4. Return
+    None if `text` isn't an IP address."""
     try:
         address = ipaddress.ip_address(text.strip("[]").partition("%")[0])
     except ValueError:

@@ -1,4 +1,4 @@
-"""Maps the cipher suite names of Go and etcd to those of OpenSSL.
+"""Maps the cipher suite names of Go and etcd to those of OpenSSL, for `--cipher-suites`.
 
 Only TLS 1.2 suites are mapped; those of TLS 1.3 are always enabled, as in etcd. etcd also accepts
 RC4 and 3DES, which current OpenSSL doesn't support.
@@ -17,14 +17,14 @@ _CIPHERS = {
     "AES_128_CBC_SHA": "AES128-SHA",
     "AES_256_CBC_SHA": "AES256-SHA",
 }
-_KEYS = {"ECDHE_ECDSA": "ECDHE-ECDSA-", "ECDHE_RSA": "ECDHE-RSA-", "RSA": ""}
+_KEY_EXCHANGES = {"ECDHE_ECDSA": "ECDHE-ECDSA-", "ECDHE_RSA": "ECDHE-RSA-", "RSA": ""}
 _NEVER_WITH_RSA = "CHACHA20"
 
 TLS12_SUITES = {
-    f"TLS_{key}_WITH_{cipher}": prefix + known
-    for key, prefix in _KEYS.items()
-    for cipher, known in _CIPHERS.items()
-    if not (key == "RSA" and cipher.startswith(_NEVER_WITH_RSA))
+    f"TLS_{key_exchange}_WITH_{cipher}": prefix + openssl_name
+    for key_exchange, prefix in _KEY_EXCHANGES.items()
+    for cipher, openssl_name in _CIPHERS.items()
+    if not (key_exchange == "RSA" and cipher.startswith(_NEVER_WITH_RSA))
 }
 TLS13_SUITES = frozenset(
     ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")

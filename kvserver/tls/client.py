@@ -1,4 +1,4 @@
-"""TLS of connections to other members."""
+"""Provides TLS for the connections that this member opens to other members."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Finds out when a member's certificates expire. `cryptography` is imported on demand, because that
-is slow and most members start without TLS."""
+"""Finds out when a member's certificates expire, for a warning at startup and for the metrics.
+
+`cryptography` is imported on demand, because the import is slow and most members start without
+TLS."""
 
 from __future__ import annotations
 
@@ -32,8 +34,10 @@ def certificate_ends(settings: TlsSettings) -> dict[str, float]:
         # Prefer the CAs that issued this member's certificate, because the file may also contain
         # CAs that are no longer or not yet in use.
         issuers = {cert.issuer for cert in chain}
-        used = [cert for cert in authorities if cert.subject in issuers]
-        ends["trusted-ca-file"] = max(cert.end_seconds for cert in used or authorities)
+        issuing_authorities = [cert for cert in authorities if cert.subject in issuers]
+        ends["trusted-ca-file"] = max(
+            cert.end_seconds for cert in issuing_authorities or authorities
+        )
     return ends
 
 

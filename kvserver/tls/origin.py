@@ -19,13 +19,15 @@ async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
     """Raise `TlsRefused` unless the certificate `leaf` matches the IP address `remote`. For a Unix
     socket, `remote` is empty, and every certificate is accepted."""
     names = dns_names(leaf)
-    listed = addresses(leaf)
-    if not remote or (not names and not listed):
+    listed_addresses = addresses(leaf)
+    if not remote or (not names and not listed_addresses):
         return
-    if listed and is_valid_for(leaf, remote):
+    if listed_addresses and is_valid_for(leaf, remote):
         return
     if not names:
-        raise TlsRefused(f"x509: certificate is valid for {', '.join(listed)}, not {remote}")
+        raise TlsRefused(
+            f"x509: certificate is valid for {', '.join(listed_addresses)}, not {remote}"
+        )
     if not await _resolves_to(remote, names, resolver):
         quoted_names = " ".join(json.dumps(name) for name in names)
         raise TlsRefused(
@@ -37,7 +39,8 @@ async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> boo
     """Whether one of `names` resolves to the address `remote`.
 
     Names are tried in order, wildcards last. If a lookup is slow, the next lookup starts in
-    parallel, because a certificate that all members share also names members that are down."""
+    parallel. A certificate that all members share can name a member that is down, and that lookup
+    must not delay the remaining names."""
     waiting = sorted(names, key=lambda name: name.startswith("*."))
     running: set[asyncio.Task[bool]] = set()
     try:

@@ -14,8 +14,8 @@ FileStates = tuple[tuple[int, int, int, int] | None, ...]
 
 class Reloading(Generic[T]):
     """A value, such as a TLS context, that is reloaded when its files change. If the changed files
-    are invalid, a warning is logged once and the previous value stays in use. That happens when a
-    new certificate is written before its key."""
+    are invalid, a warning is logged once and the previous value stays in use. For example, the
+    files are briefly invalid when a new certificate is written before its key."""
 
     def __init__(self, paths: Iterable[str], load: Callable[[], T], warn: Warn) -> None:
         self._paths = tuple(path for path in paths if path)

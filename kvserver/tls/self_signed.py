@@ -1,5 +1,6 @@
 """Creates the certificates of `--auto-tls` and `--peer-auto-tls`. As in etcd, they are kept in
-`<data-dir>/fixtures/client` and `/peer`, and reused (spec/config.md §5 rule 8)."""
+`<data-dir>/fixtures/client` and `<data-dir>/fixtures/peer`, and reused at later starts
+(spec/config.md §5 rule 8)."""
 
 from __future__ import annotations
 
@@ -44,12 +45,12 @@ def self_signed_pair(
     certificate = _certificate(key, hosts, wall_seconds, until, is_for_clients_too)
     try:
         os.makedirs(directory, 0o700, exist_ok=True)
-        private = key.private_bytes(
+        key_pem = key.private_bytes(
             serialization.Encoding.PEM,
             serialization.PrivateFormat.TraditionalOpenSSL,
             serialization.NoEncryption(),
         )
-        _write(key_path, private, 0o600)
+        _write(key_path, key_pem, 0o600)
         _write(cert_path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     except OSError as error:
         raise TlsError(f"cannot save the self-signed certificate: {error}") from None
@@ -96,6 +97,7 @@ def _certificate(
 
 
 def general_name(host: str) -> x509.GeneralName:
+    """Convert an IP address or a DNS name to a subject alternative name for a certificate."""
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

@@ -1,4 +1,6 @@
-"""TLS for the client or peer listeners. Used only on the event loop."""
+"""Provides TLS for incoming connections on a member's ports. Used only on the event loop.
+
+Handshake errors are translated from OpenSSL's messages to Go's, so that the log matches etcd's."""
 
 from __future__ import annotations
 
@@ -67,7 +69,7 @@ class ServerTls:
             settings.client_key_file,
         )
         self._settings = settings
-        self._loaded = Reloading(
+        self._context_and_expiry = Reloading(
             files, lambda: (settings.server_context(protocols), certificate_ends(settings)), warn
         )
         crl = settings.crl_file
@@ -76,13 +78,13 @@ class ServerTls:
         self._checks_origin = checks_origin and settings.demands_certificates
 
     def context(self) -> ssl.SSLContext:
-        context, _ = self._loaded.value()
+        context, _ = self._context_and_expiry.value()
         return context
 
     def certificate_ends(self) -> dict[str, float]:
-        """Return when the certificates in use expire. After a failed reload, these are the previous
-        certificates, not the ones in the files."""
-        _, ends = self._loaded.value()
+        """Return the Unix time at which each certificate in use expires, by flag name. If the files
+        have changed but are invalid, the previous certificates are still in use."""
+        _, ends = self._context_and_expiry.value()
         return ends
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
@@ -106,8 +108,8 @@ class ServerTls:
         if isinstance(error, TimeoutError | ConnectionAbortedError):
             return "i/o timeout"
         if isinstance(error, ssl.SSLCertVerificationError):
-            known = _GO_VERIFY_MESSAGES.get(error.verify_code, error.verify_message)
-            return f"tls: failed to verify certificate: x509: {known}"
+            message = _GO_VERIFY_MESSAGES.get(error.verify_code, error.verify_message)
+            return f"tls: failed to verify certificate: x509: {message}"
         if isinstance(error, ssl.SSLEOFError | ConnectionResetError | EOFError):
             return "EOF"
         if isinstance(error, ssl.SSLError) and error.reason:

@@ -1,4 +1,7 @@
-"""The TLS settings for clients or for members, and the contexts created from them."""
+"""Holds the values of a member's TLS flags, and creates `SSLContext` objects from them.
+
+A member has two `TlsSettings`: one from flags such as `--cert-file` for its clients, and one from
+flags such as `--peer-cert-file` for the other members."""
 
 from __future__ import annotations
 
@@ -77,8 +80,8 @@ class TlsSettings(NamedTuple):
         context.set_alpn_protocols(protocols)
         load_pair(context, self.cert_file, self.key_file)
         if self.is_self_signed and not self.version_max and self.version_min != "TLS1.3":
-            # Like etcd's, the certificate uses P-521, whose TLS 1.3 signatures gRPC clients reject.
-            # TLS 1.2 allows SHA-256 with that curve.
+            # Limit the version to TLS 1.2. As in etcd, a self-signed certificate uses the curve
+            # P-521, and gRPC clients reject the signatures that TLS 1.3 requires for that curve.
             context.maximum_version = ssl.TLSVersion.TLSv1_2
         if self.client_cert_file:
             # Load these files into a temporary context, only to check that they are valid.
@@ -92,9 +95,9 @@ class TlsSettings(NamedTuple):
         return context
 
     def client_context(self) -> ssl.SSLContext:
-        """Create the context for connections to members. It offers no ALPN, because etcd would
-        accept h2 but still use HTTP/1.1 (spec/peer.md §8). Raises `TlsError` for an invalid
-        file."""
+        """Create the context for connections to members. It offers no protocols through ALPN,
+        because etcd would agree to HTTP/2 but still use HTTP/1.1 (spec/peer.md §8). Raises
+        `TlsError` for an invalid file."""
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         if self.is_self_signed:
             context.check_hostname = False
@@ -149,7 +152,8 @@ def client_context() -> ssl.SSLContext:
 
 
 def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
-    """Load a certificate and its key. Raises `TlsError`, with Go's message if there is one."""
+    """Load a certificate and its key. Raises `TlsError` if a file is unreadable or invalid, or if
+    the key is encrypted or belongs to another certificate."""
     for path, description in ((cert_file, "certificate"), (key_file, "key")):
         if _PEM_BEGIN not in read_file(path):
             raise TlsError(f"tls: failed to find any PEM data in {description} input ({path})")
@@ -180,3 +184,4 @@ def read_file(path: str) -> bytes:
 
 
 Warn = Callable[..., None]
+"""A function that logs a warning. It takes a message, and fields as keyword arguments."""
