@@ -1,7 +1,8 @@
-"""Creates the classes of the generated modules, in a separate descriptor pool.
+"""Creates the message classes of the generated `*_pb2.py` modules, in a separate descriptor pool.
 
 In protobuf's default pool, our messages would conflict with those of any other etcd client in the
-process. The code that protoc generates would also refuse to run with older releases of protobuf."""
+process. The generated modules therefore call `load` instead of containing protoc's usual code. That
+code would also refuse to run with older releases of protobuf."""
 
 from __future__ import annotations
 
