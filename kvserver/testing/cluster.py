@@ -1,4 +1,6 @@
-"""Temporary Keydeck members and clusters: the public interface of this package."""
+"""Runs temporary Keydeck servers for tests, which can stop, kill or pause each member.
+
+`running_member` and `running_cluster` are the entry points."""
 
 from __future__ import annotations
 

@@ -57,8 +57,8 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def range_for_servers() -> range:
-    """Return the ports below the ephemeral port range, or else those above it. If both ranges are
-    too small, return all ports from `FIRST` on."""
+    """Return the ports below the range that the kernel uses for outgoing connections. If there are
+    too few, return the ports above that range, or as a last resort all ports from `FIRST` on."""
     outgoing = system.ephemeral_ports()
     for ports in (range(FIRST, outgoing.start), range(max(outgoing.stop, FIRST), PORT_MAX + 1)):
         if len(ports) >= PORT_COUNT_MIN:

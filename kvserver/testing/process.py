@@ -1,4 +1,4 @@
-"""Starts and ends the process of a member: Keydeck, or any program that accepts etcd's flags."""
+"""Runs a member as a child process of a test: Keydeck, or any program that accepts etcd's flags."""
 
 from __future__ import annotations
 
@@ -123,7 +123,8 @@ class MemberProcess(ABC):
             )
 
     def start(self) -> None:
-        """Start the process and wait until it is ready. Raises ServerFailed."""
+        """Start the process and wait until it is ready. Raises ServerFailed if it exits or isn't
+        ready in time. If an automatically chosen port is taken, first try again with new ports."""
         may_change_ports = not self.client_port
         for attempt in range(START_ATTEMPTS_MAX):
             self.spawn()
@@ -184,13 +185,13 @@ class MemberProcess(ABC):
         if self.process is not None:
             self.process.send_signal(number)  # does nothing after the exit
 
-    def _failure(self, what: str) -> ServerFailed:
+    def _failure(self, problem: str) -> ServerFailed:
         """Build an error with the first and the last lines of the log. The first lines matter if a
         flag is invalid, because a long help text follows that message."""
         lines = self.log_path.read_bytes()[self._log_start :].decode(errors="replace").splitlines()
         if len(lines) > 2 * LOG_LINES_SHOWN:
             lines[LOG_LINES_SHOWN:-LOG_LINES_SHOWN] = ["[...]"]
-        return ServerFailed("\n".join([f"Member {self.name} {what}. Its log:", *lines]))
+        return ServerFailed("\n".join([f"Member {self.name} {problem}. Its log:", *lines]))
 
 
 def form_cluster(members: Sequence[MemberProcess]) -> None:
@@ -203,7 +204,7 @@ def form_cluster(members: Sequence[MemberProcess]) -> None:
 
 def start_together(members: Sequence[MemberProcess]) -> None:
     """Start the members that aren't running and wait until all are ready, which needs a quorum.
-    Raises ServerFailed."""
+    Raises ServerFailed if a member exits or isn't ready in time."""
     for member in members:
         if not member.running():
             member.spawn()

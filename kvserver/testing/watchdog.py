@@ -1,8 +1,9 @@
-"""Kills the members and removes their data when the process that started them ends, however it
-ends.
+"""Kills the test servers and removes their data when the test process ends, even by SIGKILL.
 
 The watchdog is a shell that reads from a pipe to which nothing is written. The kernel closes the
-pipe when this process ends; the shell then kills its process group, which contains the members.
+pipe when the test process ends. The shell then kills its own process group, to which the servers
+belong.
+
 Linux's PR_SET_PDEATHSIG isn't suitable: it fires when the starting thread ends, and setting it
 needs `preexec_fn`, which can deadlock in a process with threads.
 """
