@@ -1,11 +1,11 @@
-"""Compiles the modules of `platform/compiled.py` with mypyc: `python -m kvserver.tools.compile`.
+"""Speeds up the server by compiling the modules listed in `platform/compiled.py` with mypyc.
 
-Takes about two minutes of processor time and needs mypy and a C compiler. With `--quick` the C
-compiler doesn't optimize, which halves the time and is meant for tests. A member uses the compiled
-modules after its next start. `manage.py serve` runs this program in the background.
+Run it as `python -m kvserver.tools.compile`; `manage.py serve` does so in the background. It needs
+mypy, a C compiler and about two minutes of processor time. A member uses the compiled modules after
+its next start.
 
-`--annotate FILE` compiles nothing and writes the sources as HTML. Lines that stay slow when
-compiled are marked, each with the reason.
+- `--quick` turns off the C compiler's optimizations, which halves the time. It is meant for tests.
+- `--annotate FILE` only writes an HTML report, which shows the lines that stay slow when compiled.
 """
 
 from __future__ import annotations

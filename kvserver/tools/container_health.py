@@ -1,8 +1,13 @@
 """The health check of the container image: `python -m kvserver.tools.container_health`.
 
-The image runs members, consoles and tools, with any ports and certificates. So the check finds the
-container's processes, and reads their settings. It uses HTTP probes, which need no etcd user. A
-container without a member or a console, such as that of a backup, is healthy while it runs."""
+The image can run a member, a console or a tool, with any ports and certificates. So the check:
+
+1. finds the member and console processes in the container;
+2. reads their addresses from their settings;
+3. requests `/readyz` from a member and `/healthz` from a console, which needs no etcd user.
+
+A container that runs only a tool, such as a backup, always counts as healthy.
+"""
 
 from __future__ import annotations
 
@@ -63,12 +68,12 @@ def _check_console(arguments: list[str]) -> None:
 def _check_member(config: Config) -> None:
     client_urls = config.listen_client_http_urls or config.listen_client_urls
     urls = [urlsplit(url) for url in (*config.listen_metrics_urls, *client_urls)]
-    plain = [url for url in urls if url.scheme == "http"]
-    secure = [url for url in urls if url.scheme == "https"]
+    http_urls = [url for url in urls if url.scheme == "http"]
+    https_urls = [url for url in urls if url.scheme == "https"]
     path = "/readyz?exclude=non_learner"
-    if plain:
-        _get(plain[0].hostname, plain[0].port, path)
-    elif secure:
+    if http_urls:
+        _get(http_urls[0].hostname, http_urls[0].port, path)
+    elif https_urls:
         # The request stays in the container and has no secret, so the server needn't be verified.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname = False
@@ -78,7 +83,7 @@ def _check_member(config: Config) -> None:
         # Ignore TLS errors, because a healthy member may reject its own certificate when it is used
         # as a client certificate.
         with suppress(ssl.SSLError, ConnectionResetError, BrokenPipeError):
-            _get(secure[0].hostname, secure[0].port, path, tls)
+            _get(https_urls[0].hostname, https_urls[0].port, path, tls)
 
 
 def _get(host: str | None, port: int | None, path: str, tls: ssl.SSLContext | None = None) -> None:

@@ -1,11 +1,12 @@
-"""Click commands whose arguments are read like those of etcd's tools (spec/tools.md §1).
+"""Base classes that make kvctl and kvutl parse arguments as etcdctl does (spec/tools.md §1).
 
-Differences from plain Click:
+The classes extend Click, with these differences:
 
-- options may come before or after the command's name, and every command accepts the global options
-- `-w=json` is `-w json`, and integers may be written as in Go: `0x10`, `1_000`
-- switches take an optional value: `--prefix`, `--prefix=true`, `--prefix=false`
-- a command may be abbreviated to a unique prefix: `mem li`
+- options may come before or after the command's name
+- every command accepts the program's *global options*, such as `--endpoints`
+- `-w=json` means `-w json`, and integers may be written as in Go: `0x10`, `1_000`
+- a *switch* (boolean option) takes an optional value: `--prefix`, `--prefix=true`, `--prefix=false`
+- a command may be abbreviated to a unique prefix: `mem li` means `member list`
 - errors have the text and the exit code of etcd's tools
 """
 
@@ -225,10 +226,10 @@ class WithGlobalOptions(click.Command):
 
 
 class Command(WithGlobalOptions):
-    """A command that validates its positional arguments itself; its callback gets them as a tuple.
+    """A command whose callback gets all positional arguments as one tuple, and validates them.
 
-    `arguments` describes them in the usage line, such as `<key> [<value>]`. With a single space,
-    the command accepts arguments, but the usage line shows none."""
+    `arguments` is their description in the usage line, such as `<key> [<value>]`. Pass `" "` to
+    accept arguments without describing them."""
 
     def __init__(
         self, name: str, *, arguments: str = "", has_program: bool = False, **settings: Any
@@ -246,11 +247,11 @@ class Command(WithGlobalOptions):
         """Whether a program to run may follow `--`. The command's callback gets it as `program`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        words, after = _normalize(_options_by_name(self, ctx), args)
+        words, after_dashes = _normalize(_options_by_name(self, ctx), args)
         if self.has_program:
-            ctx.params["program"] = tuple(after)
-        elif after:
-            words += ["--", *after]
+            ctx.params["program"] = tuple(after_dashes)
+        elif after_dashes:
+            words += ["--", *after_dashes]
         return super().parse_args(ctx, words)
 
 
@@ -270,8 +271,8 @@ class Group(WithGlobalOptions, click.Group):
         if position < len(args) and args[position] != "--":
             command_first = [args[position], *args[:position], *args[position + 1 :]]
             return super().parse_args(ctx, command_first)
-        words, after = _normalize(options, args)
-        return super().parse_args(ctx, words + after)
+        words, after_dashes = _normalize(options, args)
+        return super().parse_args(ctx, words + after_dashes)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         exact = super().get_command(ctx, cmd_name)
@@ -367,7 +368,10 @@ def _takes_value(option: click.Option | None) -> bool:
 def _normalize(
     options: Mapping[str, click.Option], args: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """Split `args` at `--`. Rewrite the options before it into a form that Click can parse."""
+    """Return the arguments before `--` and the arguments after it.
+
+    Options in the first list are rewritten for Click: `-w=json` becomes `-w json`, and `--prefix`
+    becomes `--prefix true`."""
     normalized: list[str] = []
     words = deque(args)
     while words:
@@ -375,7 +379,7 @@ def _normalize(
         if word == "--":
             break
         name, equals, value = word.partition("=")
-        if name not in options and word[:2] in options:  # -wjson, or switches in a row
+        if name not in options and word[:2] in options:  # -wjson, or -ab for -a -b
             name = word[:2]
             equals = "="
             value = word[2:]

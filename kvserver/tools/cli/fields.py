@@ -1,6 +1,7 @@
-"""The format `fields` of etcd's tools: one line `"Name" : value` for each field (spec/tools.md §1).
+"""Formats responses for `--write-out=fields`, with one line `"Name" : value` for each field.
 
-Every function yields lines without their newlines.
+The output matches etcdctl's (spec/tools.md §1). Each `*_fields` function yields lines without
+newlines. With `is_hex`, the IDs of clusters, members and leases are printed in hexadecimal.
 """
 
 from __future__ import annotations

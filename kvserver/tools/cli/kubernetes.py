@@ -1,6 +1,11 @@
-"""The commands for Kubernetes objects that `kvctl` and `kvutl` share (spec/tools.md §4.3).
+"""The `kubernetes` subcommands, which read a Kubernetes cluster's objects without its apiserver.
 
-`kvctl` reads the objects from a cluster, `kvutl` from a file.
+- `get` prints objects, as `kubectl get` does.
+- `analyze` prints the number and size of the objects of each kind.
+- `decode` and `encode` convert between a stored value and YAML or JSON.
+
+`kvctl` reads the keys from running members, and `kvutl` from a file. This module has the code that
+both programs share (spec/tools.md §4.3).
 """
 
 from __future__ import annotations
@@ -44,7 +49,8 @@ class ReadKeys(Protocol):
 
 
 def decode_object(value: bytes, name: str) -> dict[str, Json]:
-    """Decode a stored Kubernetes object. Raises CommandFailed, with `name` in the message."""
+    """Decode a stored Kubernetes object. Raises `CommandFailed` if `value` can't be decoded; the
+    message starts with `name`, the key or file that the value came from."""
     try:
         return decode(value)
     except ObjectError as error:
@@ -109,12 +115,12 @@ def print_objects(
         bad_arguments("an object's name can't be empty")
     prefix = ("/" + etcd_prefix.lstrip("/")).rstrip("/")
 
-    def definitions() -> Iterator[Json]:
+    def custom_resource_definitions() -> Iterator[Json]:
         for kv in read(f"{prefix}/{DEFINITIONS}/".encode(), is_prefix=True):
             yield decode_object(kv.value, kv.key.decode(errors="replace"))
 
     try:
-        resource = find_resource(resource_type, definitions)
+        resource = find_resource(resource_type, custom_resource_definitions)
     except ObjectError as error:
         raise CommandFailed(str(error)) from None
     if all_namespaces:
@@ -135,8 +141,13 @@ def print_objects(
             metadata.pop("managedFields", None)
     if form in ("json", "yaml"):
         contents = [content for _, content in objects]
-        listed = {"apiVersion": "v1", "items": contents, "kind": "List", "metadata": LIST_METADATA}
-        content = contents[0] if len(names) == 1 else listed
+        object_list = {
+            "apiVersion": "v1",
+            "items": contents,
+            "kind": "List",
+            "metadata": LIST_METADATA,
+        }
+        content = contents[0] if len(names) == 1 else object_list
         write_lines([format_object(content, form).removesuffix("\n")])
     elif not objects:
         where = f" in {namespace} namespace" if resource.is_namespaced and namespace else ""

@@ -1,4 +1,4 @@
-"""The output formats of etcd's tools (spec/tools.md §1)."""
+"""Prints a command's result in the format that `--write-out` selects (spec/tools.md §1)."""
 
 from __future__ import annotations
 
@@ -48,10 +48,14 @@ class Output:
     ) -> None:
         """Print a result in the output format that the user selected.
 
-        Each argument holds the same result for a different format. `simple` and `fields` are lines
-        of text. `table` has the column titles as its first row; on a terminal, `terminal_table` is
-        preferred. The JSON format prints `data`, and the protobuf format prints `protobuf`; both
-        default to `message`.
+        Each argument holds the same result for a different format:
+
+        - `simple`, `fields`: the lines of the formats with these names.
+        - `message`: the response, for the JSON and protobuf formats.
+        - `data`: replaces `message` in the JSON format.
+        - `protobuf`: replaces `message` in the protobuf format.
+        - `table`: the rows of a table; the first row has the column titles.
+        - `terminal_table`: replaces `table` if `is_interactive` is true.
 
         Raises `CommandFailed` if the argument for the selected format is missing."""
         rows = terminal_table or table

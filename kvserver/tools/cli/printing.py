@@ -45,7 +45,7 @@ def _escaped(character: str) -> str:
     code = ord(character)
     if character in ESCAPES:
         return ESCAPES[character]
-    if 0xDC80 <= code <= 0xDCFF:  # a byte that is not UTF-8
+    if 0xDC80 <= code <= 0xDCFF:  # how "surrogateescape" represents a byte that is not UTF-8
         return f"\\x{code - 0xDC00:02x}"
     if character.isprintable():
         return character

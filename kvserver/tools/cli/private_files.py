@@ -24,8 +24,10 @@ def _refuse_special_file(path: str) -> None:
 
 
 def create_private(path: str) -> int:
-    """Create a private file and return its descriptor. An existing file or symbolic link is removed
-    instead of opened, because another user may have put it there. Raises `OSError`."""
+    """Create a file that only its owner can read, and return its descriptor.
+
+    An existing file or symbolic link is removed instead of opened, because another user may have
+    put it there. Raises `OSError` if `path` is a pipe or device, or can't be created."""
     _refuse_special_file(path)
     with suppress(FileNotFoundError):
         os.unlink(path)
@@ -36,25 +38,30 @@ def create_private(path: str) -> int:
 def unwinding_on_signals() -> Iterator[None]:
     """Turn a signal that would end the process into `SystemExit`, so that cleanup code runs."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    is_main = threading.current_thread() is threading.main_thread()
-    fatal = [number for number in numbers if is_main and signal.getsignal(number) == signal.SIG_DFL]
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    fatal_signals = [
+        number
+        for number in numbers
+        if is_main_thread and signal.getsignal(number) == signal.SIG_DFL
+    ]
 
     def unwind(number: int, _frame: object) -> None:
-        raise SystemExit(128 + number)
+        raise SystemExit(128 + number)  # the exit code that a shell reports for this signal
 
-    for number in fatal:
+    for number in fatal_signals:
         signal.signal(number, unwind)
     try:
         yield
     finally:
-        for number in fatal:
+        for number in fatal_signals:
             signal.signal(number, signal.SIG_DFL)
 
 
 @contextmanager
 def atomic_write(path: str) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `path` when the block ends, or is removed on error.
-    Raises `OSError`."""
+
+    Raises `OSError` if `path` is a pipe or device, or can't be written."""
     _refuse_special_file(path)
     # The name is random, because another process may be writing to the same `path`.
     partial = f"{path}.{os.urandom(4).hex()}.part"

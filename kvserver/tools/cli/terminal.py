@@ -1,7 +1,9 @@
-"""Prevents keys, values and other untrusted text from controlling the user's terminal.
+"""Sets up the standard streams of kvctl and kvutl, so that no command has to handle these cases:
 
-Standard output and standard error escape control characters if they are terminals, so no command
-has to. Pipes and files get the bytes unchanged.
+- Keys and values may contain control characters, which a terminal would execute. Output to a
+  terminal is therefore escaped. Pipes and files get the bytes unchanged.
+- The reader of the output may exit early, as `head` does. The process then exits quietly.
+- The input may be a non-blocking pipe. Reads still wait for data.
 """
 
 from __future__ import annotations
@@ -114,8 +116,10 @@ class _BlockingInput(io.RawIOBase):
 
 
 def make_input_blocking() -> None:
-    """Make reads of stdin wait, because Python treats an empty non-blocking pipe as the end of the
-    input. The descriptor's mode isn't changed, because other processes share it."""
+    """Make reads of stdin wait for data, even if stdin is a non-blocking pipe.
+
+    Otherwise, Python treats an empty pipe as the end of the input. The file descriptor itself stays
+    non-blocking, because other processes share that setting."""
     if stream := sys.stdin:
         buffer = io.BufferedReader(_BlockingInput())
         sys.stdin = io.TextIOWrapper(buffer, stream.encoding, stream.errors, newline="\n")

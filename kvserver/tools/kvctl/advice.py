@@ -15,6 +15,7 @@ class Advice(NamedTuple):
     """A regular expression for the error messages that get this advice."""
     next_step: str
     guide: str = ""
+    """The guide to link to, as `page` or `page#section`."""
 
 
 ADVICE = (

@@ -1,4 +1,4 @@
-"""`kvctl auth`, `user` and `role` (spec/tools.md §2.4)."""
+"""`kvctl auth`, `user` and `role`: manage authentication and permissions (spec/tools.md §2.4)."""
 
 from __future__ import annotations
 
@@ -105,14 +105,14 @@ def add_user(
     name = arguments[0]
     password = new_user_password
     if not no_password and not password:
-        before, colon, after = name.partition(":")
-        if colon and not before:
+        name_part, colon, password_part = name.partition(":")
+        if colon and not name_part:
             bad_arguments("empty user name is not allowed")
-        if colon and not after:
+        if colon and not password_part:
             bad_arguments("empty password")
         if colon:
-            name = before
-            password = after
+            name = name_part
+            password = password_part
         else:
             password = _read_new_password(name, is_interactive=interactive)
     _change_and_print(
@@ -314,15 +314,15 @@ def revoke_permission(
         )
     name, *keys = arguments
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    shown = keys[0]
-    shown_end = os.fsdecode(end)
+    key_text = keys[0]
+    end_text = os.fsdecode(end)
     if not end:
-        what = f"key {shown}"
+        range_description = f"key {key_text}"
     elif end == FROM_NUL:
-        what = f"range [{shown}, <open ended>"
+        range_description = f"range [{key_text}, <open ended>"
     else:
-        what = f"range [{shown}, {shown_end})"
-    success_message = f"Permission of {what} is revoked from role {name}"
+        range_description = f"range [{key_text}, {end_text})"
+    success_message = f"Permission of {range_description} is revoked from role {name}"
     _change_and_print(
         settings, lambda client: client.revoke_permission(name, key, end), success_message
     )

@@ -1,4 +1,9 @@
-"""Reads who wrote a revision and when, for `kvctl blame`, `log` and `--at`."""
+"""Reads who wrote a revision and when, for `kvctl blame`, `kvctl log` and the `--at` option.
+
+Keydeck members record the *author* of a write: its user, client address and time. The times also
+allow converting a time such as `17:00` to a revision. These records aren't replicated, so every
+`members` parameter must be a connection from `connect_to_all_members`.
+"""
 
 from __future__ import annotations
 

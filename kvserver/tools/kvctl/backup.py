@@ -1,8 +1,15 @@
-"""`kvctl backup`, and the options with which other commands read from a backup.
+"""`kvctl backup`, and the options with which other commands read from a continuous backup.
 
-A *moment* is one state that a backup can restore, chosen by its time or its revision.
+A continuous backup stores snapshots and the changes between them. This module uses these terms:
 
-`kvserver.backup` is imported only where it is used, so that it doesn't delay other commands."""
+- A *moment* is one state that the backup can restore, chosen by its time or its revision.
+- A *period* is a snapshot and the changes that were recorded after it without a missing revision.
+- A *gap* is a time during which the cluster changed, but the backup wasn't recording.
+- A *timeline* is one history of the data. A new timeline begins if the cluster may have lost data.
+- The *catalog* lists the periods that a backup contains.
+
+`kvserver.backup` is imported inside the functions, so that other commands start faster.
+"""
 
 from __future__ import annotations
 
@@ -95,8 +102,11 @@ def moment_options(command: F) -> F:
 
 
 def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
-    """Open the backup at `url`, and return its state at the time `at` or at `revision`. `moment_in`
-    describes the defaults and the errors."""
+    """Open the backup at `url`, and return its state at the time `at` or at `revision`.
+
+    The default is the newest state. A `timeline` of 0 searches all timelines. Raises
+    `CommandFailed` for invalid options, and `BackupError` if the backup can't provide that
+    state."""
     from kvserver.backup import open_target, read_catalog
 
     return moment_in(read_catalog(open_target(url)), at, revision, timeline)
@@ -129,13 +139,16 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
         return moment
     except SeveralTimelines as error:
         timelines = [describe_timeline(catalog, period.timeline) for period in error.periods]
-        raise NotRestorable("\n".join([f"{error.summary}:", *_choice_lines(timelines)])) from None
+        raise NotRestorable(
+            "\n".join([f"{error.summary}:", *_timeline_choice_lines(timelines)])
+        ) from None
 
 
-def _choice_lines(timelines: list[Timeline]) -> list[str]:
+def _timeline_choice_lines(timelines: list[Timeline]) -> list[str]:
     return [
         *(f"  {timeline}" for timeline in timelines),
-        # The last line must make sense alone, because an EtcdRestore's status shows only that line.
+        # The last line must make sense alone, because the Kubernetes operator shows only that line
+        # in the status of an EtcdRestore.
         "The backup has several timelines: choose one with --timeline NUMBER, or delete the others "
         "with `kvctl backup delete URL NUMBER`.",
     ]
@@ -156,7 +169,8 @@ def restore_report(moment: Moment, restored: Restored) -> list[str]:
 
 
 def _age_text(seconds: float) -> str:
-    """Describe an age, such as `3 h ago`, in the largest unit that fits at least twice."""
+    """Describe an age, such as `3 h ago`. A larger unit is used only from 2 on: 90 minutes are `90
+    min`, but 120 minutes are `2 h`."""
     direction = "ago" if seconds > -2 else "in the future"
     distance = abs(seconds)
     for unit_seconds, unit in ((86400, "days"), (3600, "h"), (60, "min")):
@@ -173,8 +187,9 @@ def keys_in_backup(
     url: str, keys: KeyRange, at: str, revision: int, timeline: int
 ) -> tuple[list[kv_pb2.KeyValue], int]:
     """Read a key range from the backup at `url`, as it was at the time `at` or at `revision`.
+
     Return the key-value pairs in key order, and the revision that was read. Raises `CommandFailed`
-    or `BackupError`."""
+    for invalid options, and `BackupError` if the backup can't provide that state."""
     from kvserver.backup import read_keys
 
     moment = find_moment(url, at, revision, timeline)
@@ -289,7 +304,10 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     timelines = []
     if len(catalog.candidates) > 1:
         timelines = [describe_timeline(catalog, period.timeline) for period in catalog.candidates]
-        lines += ["A restore needs a choice between these timelines:", *_choice_lines(timelines)]
+        lines += [
+            "A restore needs a choice between these timelines:",
+            *_timeline_choice_lines(timelines),
+        ]
     data = {
         "lagSeconds": abs(age),
         "periods": rows,
@@ -312,7 +330,7 @@ def _choice_data(timeline: Timeline) -> dict[str, Any]:
 
 
 def _distinct_rows(catalog: Catalog) -> list[dict[str, Any]]:
-    """Return the rows of `backup list`. A row is left out if a later row covers it."""
+    """Return the rows of `backup list`. A row is left out if a later row has all its snapshots."""
     rows = [row for period in catalog.periods for row in _period_rows(period)]
     distinct = []
     for index, row in enumerate(rows):
@@ -323,7 +341,8 @@ def _distinct_rows(catalog: Catalog) -> list[dict[str, Any]]:
 
 
 def _covers(row: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Whether `row` has all snapshots of `other`, as when two runners record the same changes."""
+    """Whether `row` has all snapshots of `other`. This happens if two `backup run` processes record
+    the same changes."""
     return set(other["snapshots"]) <= set(row["snapshots"])
 
 
@@ -354,25 +373,25 @@ def _period_rows(period: Period) -> Iterator[dict[str, Any]]:
 def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]:
     from kvserver.backup import time_text
 
-    def span(start: float, end: float, text: str) -> str:
+    def time_range_line(start: float, end: float, text: str) -> str:
         return f"{time_text(start)} to {time_text(end)}  {text}"
 
     newest = catalog.newest().timeline
     has_older_timeline = bool(rows) and rows[0]["timeline"] != newest
-    for earlier, row in zip([None, *rows], rows, strict=False):
+    for previous_row, row in zip([None, *rows], rows, strict=False):
         timeline = row["timeline"]
-        begins_timeline = not earlier or earlier["timeline"] != timeline
+        begins_timeline = not previous_row or previous_row["timeline"] != timeline
         if has_older_timeline and begins_timeline:
             note = "" if timeline == newest else ", which has ended"
             yield f"Timeline {timeline}{note}:"
-        elif earlier and earlier["end"] < row["start"]:
-            yield span(earlier["end"], row["start"], "gap")
+        elif previous_row and previous_row["end"] < row["start"]:
+            yield time_range_line(previous_row["end"], row["start"], "gap")
         revisions = f"revisions {row['firstRevision']} to {row['lastRevision']}"
         snapshots = _count_text(len(row["snapshots"]), "snapshot")
         text = f"{revisions}, {snapshots} ({human_size(row['snapshotBytes'])})"
-        yield span(row["start"], row["end"], text)
+        yield time_range_line(row["start"], row["end"], text)
         for start, end in row["gaps"]:
-            yield "  except " + span(start, end, "gap: restore with --rev, not --at")
+            yield "  except " + time_range_line(start, end, "gap: restore with --rev, not --at")
 
 
 @backup.command(

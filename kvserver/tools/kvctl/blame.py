@@ -59,7 +59,8 @@ def _print_changes(
     is_all: bool,
     since: datetime | None = None,
 ) -> None:
-    """Print changes, the newest first."""
+    """Print who changed the key or range in `arguments`, newest change first. A `limit` of 0 means
+    no limit. `is_all` is the `--all` flag."""
     connection = Connection(settings)
     members = connect_to_all_members(settings)
     start = 1 if is_all else 0

@@ -1,4 +1,10 @@
-"""`kvctl check perf` and `check datascale` (spec/tools.md §2.6)."""
+"""`kvctl check`: load tests that write test keys to a cluster, and delete them afterwards.
+
+- `check perf` writes at a fixed rate for a minute, and checks throughput and latency.
+- `check datascale` writes a fixed number of keys, and prints how much the server's memory grew.
+
+See spec/tools.md §2.6.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +48,7 @@ CLEAN_UP_SECONDS_MAX = 30.0
 SLOWEST_SECONDS_MAX = 0.5
 DEVIATION_SECONDS_MAX = 0.1
 THROUGHPUT_SHARE_MIN = 0.9
+"""`check perf` fails unless the cluster exceeds this fraction of the requested write rate."""
 MEMORY_METRIC = "process_resident_memory_bytes"
 
 
@@ -70,13 +77,13 @@ check = CtlGroup("check", help="Measure a cluster's performance by writing to it
 class Results:
     """The latencies and errors of the puts that `kvctl check` has sent."""
 
-    seconds: list[float] = field(default_factory=list)
+    latencies_seconds: list[float] = field(default_factory=list)
     errors: Counter[str] = field(default_factory=Counter)
     elapsed_seconds: float = 0.0
 
     @property
     def per_second(self) -> float:
-        return len(self.seconds) / max(self.elapsed_seconds, 0.001)
+        return len(self.latencies_seconds) / max(self.elapsed_seconds, 0.001)
 
 
 def write_keys(
@@ -100,7 +107,7 @@ def write_keys(
                 retry.add_done_callback(on_done)
                 return
             if error is None:
-                results.seconds.append(monotonic() - sent_at)
+                results.latencies_seconds.append(monotonic() - sent_at)
             else:
                 results.errors[_error_text(error)] += 1
             free_clients.release()
@@ -171,10 +178,11 @@ def _load_named(name: str) -> Load:
     return load
 
 
-def _expect_no_keys(connection: Connection, prefix: bytes, shown: str) -> None:
+def _expect_no_keys(connection: Connection, prefix: bytes, prefix_text: str) -> None:
     if connection.client.range(prefix, prefix_end(prefix), limit=1).kvs:
         raise CommandFailed(
-            f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first",
+            f'prefix "{prefix_text}" has keys. '
+            f"Delete with 'kvctl del --prefix {prefix_text}' first",
             EXIT_BAD_INPUT,
         )
 
@@ -248,8 +256,8 @@ def perf(
         _clean_up(settings, connection, key_prefix, **clean_up)
     _print_errors(results)
     throughput = math.floor(results.per_second) + 1
-    slowest = max(results.seconds, default=0.0)
-    deviation = statistics.pstdev(results.seconds) if results.seconds else 0.0
+    slowest = max(results.latencies_seconds, default=0.0)
+    deviation = statistics.pstdev(results.latencies_seconds) if results.latencies_seconds else 0.0
     checks = (
         (
             results.per_second / workload.puts_per_second > THROUGHPUT_SHARE_MIN,
@@ -267,9 +275,9 @@ def perf(
             f"Stddev too high: {deviation:f}s",
         ),
     )
-    for is_good, good, bad in checks:
-        print(f"PASS: {good}" if is_good else bad)
-    if results.errors or not all(is_good for is_good, _, _ in checks):
+    for has_passed, pass_message, fail_message in checks:
+        print(f"PASS: {pass_message}" if has_passed else fail_message)
+    if results.errors or not all(has_passed for has_passed, _, _ in checks):
         print("FAIL")
         click.get_current_context().exit(EXIT_FAILED)
     print("PASS")
@@ -298,24 +306,25 @@ def datascale(
     puts = random_puts(key_prefix, SCALE_KEY_BYTES, SCALE_VALUE_BYTES)
     with progress_bar() as update:
 
-        def counted() -> Iterator[rpc_pb2.PutRequest]:
+        def puts_with_progress() -> Iterator[rpc_pb2.PutRequest]:
             for number in range(workload.keys):
                 if number % workload.clients == 0:
                     update(number, workload.keys)
                 yield next(puts)
 
-        results = write_keys(connection, counted(), workload.clients)
+        results = write_keys(connection, puts_with_progress(), workload.clients)
     after = _memory_bytes(connection, settings, "after")
     _clean_up(settings, connection, key_prefix, **clean_up)
     _print_errors(results)
     if results.errors:
         click.get_current_context().exit(EXIT_FAILED)
-    used = (after - before) / 2**20
-    print(f"PASS: Approximate system memory used : {used:.2f} MB.")
+    used_mib = (after - before) / 2**20
+    print(f"PASS: Approximate system memory used : {used_mib:.2f} MB.")
 
 
 def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
-    """Return the memory usage of the server at the first endpoint."""
+    """Return the memory usage of the server at the first endpoint. `when` is "before" or "after",
+    for the error message."""
     from kvserver.admin.health.metrics import read_metrics  # slow to import
 
     try:

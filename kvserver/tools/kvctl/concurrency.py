@@ -1,4 +1,7 @@
-"""`kvctl lock` and `elect` (spec/tools.md §2.5)."""
+"""`kvctl lock`, `locks` and `elect`: distributed locks and leader elections (spec/tools.md §2.5).
+
+An election is a lock whose holder, the leader, also publishes a value (its *proposal*).
+"""
 
 from __future__ import annotations
 
@@ -87,14 +90,14 @@ def hold_lock(
     async def work(client: AsyncClient) -> None:
         nonlocal was_acquired
         async with client.election(os.fsencode(name), value, ttl_seconds=ttl) as held:
-            owned = await client.range(held.key)
+            lock_key_response = await client.range(held.key)
             was_acquired = True
             if program:
                 # Ignore signals, so that the lock stays held until the program ends.
                 _on_signal(lambda: None)
-                _run_with_lock(program, held.key, owned.header.revision)
+                _run_with_lock(program, held.key, lock_key_response.header.revision)
             else:
-                _print_holder(connection, owned)
+                _print_holder(connection, lock_key_response)
                 # A signal is the normal way to release the lock. Leave `async with` without an
                 # exception, so that it still raises `LockLost` if the lock was lost.
                 with suppress(asyncio.CancelledError):
@@ -156,11 +159,11 @@ def _lock_lines(held_locks: list[HeldLock]) -> Iterator[str]:
     for lock in held_locks:
         yield one_line(lock.name)
         for participant in (lock.holder, *lock.waiting):
-            what = "held by" if participant is lock.holder else "wanted by"
+            relation = "held by" if participant is lock.holder else "wanted by"
             value = f" ({one_line(participant.value)})" if participant.value else ""
             since = f"since revision {participant.created_revision}"
             end = f"ends in {participant.remaining_seconds} s unless it is renewed"
-            yield f"  {what} lease {participant.lease_hex}{value} {since}; {end}"
+            yield f"  {relation} lease {participant.lease_hex}{value} {since}; {end}"
 
 
 def _print_holder(connection: Connection, response: rpc_pb2.RangeResponse) -> None:

@@ -1,5 +1,9 @@
-"""The global options of `kvctl` and its connection to a cluster. A failed call becomes an error
-message and an exit code (spec/tools.md §1)."""
+"""The code that all `kvctl` commands share to call a cluster (spec/tools.md §1).
+
+- `OPTIONS` are the global options, such as `--endpoints`. `CtlSettings` holds their values.
+- `Connection` creates a client from these settings.
+- `call_errors` converts a failed call to an error message and an exit code.
+"""
 
 from __future__ import annotations
 
@@ -284,19 +288,23 @@ def print_advice(message: str) -> None:
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
-    """Connect to all members, for requests that each member answers only about its own clients.
+    """Connect to every member, for requests that a member answers only for its own clients.
 
-    Advertised URLs that lead to another cluster are left out. For example, if the user connects
-    through a tunnel, localhost:2379 may be a cluster on the user's own machine. A single member's
-    advertised URL is never used, because all single-member clusters with default flags have the
-    same ID and can't be told apart.
+    The connection uses the user's endpoints and the client URLs that the members advertise. An
+    advertised URL may lead to another cluster: if the user connects through a tunnel,
+    localhost:2379 may be a cluster on the user's own machine. Therefore:
 
-    Raises `CommandFailed` or `CallFailed`."""
-    given = Connection(settings)
-    listed = given.client.list_members(serializable=True)
-    if len(listed.members) == 1:
-        return given
-    advertised = [url for member in listed.members for url in member.clientURLs]
+    - A URL that responds with another cluster ID is left out.
+    - A single-member cluster is reached only through the user's endpoints. Its ID proves nothing,
+      because all such clusters have the same ID with default flags.
+
+    Raises `CommandFailed` if the settings are invalid or signing in fails, and `CallFailed` if the
+    members can't be listed."""
+    connection = Connection(settings)
+    member_list = connection.client.list_members(serializable=True)
+    if len(member_list.members) == 1:
+        return connection
+    advertised = [url for member in member_list.members for url in member.clientURLs]
     urls = list(dict.fromkeys([*endpoint_texts(settings), *advertised]))
     results = Connection(settings, urls).fan_out(
         lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest()
@@ -304,11 +312,12 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
     cluster_urls = [
         url
         for url, result in zip(urls, results, strict=True)
-        if result.response is None or result.response.header.cluster_id == listed.header.cluster_id
+        if result.response is None
+        or result.response.header.cluster_id == member_list.header.cluster_id
     ]
-    answered = {result.response.header.member_id for result in results if result.response}
-    for member in listed.members:
-        if member.ID not in answered and not member.isLearner:  # learners reject MemberList
+    responding_ids = {result.response.header.member_id for result in results if result.response}
+    for member in member_list.members:
+        if member.ID not in responding_ids and not member.isLearner:  # learners reject MemberList
             name = member.name or f"{member.ID:x}"
             text = f"{name} doesn't answer at {', '.join(member.clientURLs) or 'any address'}"
             print(f"Warning: {text}; the result may be incomplete", file=sys.stderr)

@@ -1,4 +1,12 @@
-"""The tables of `kvctl top`."""
+"""Measures a cluster's activity and draws it as the tables of `kvctl top`.
+
+The numbers come from three sources:
+
+- A *sample* has the members' statuses, metrics and clients at one time. Rates are computed from two
+  consecutive samples, `before` and `after`.
+- Keydeck members report which keys are requested most often.
+- A watch of all keys counts the writes under each prefix.
+"""
 
 from __future__ import annotations
 

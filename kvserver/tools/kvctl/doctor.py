@@ -1,4 +1,8 @@
-"""`kvctl doctor`, which diagnoses a cluster's problems and suggests fixes."""
+"""`kvctl doctor`, which diagnoses a cluster's problems and suggests fixes.
+
+A *finding* is the result of one check, good or bad. Most checks are in `admin/health`. This module
+adds the checks of the backup and of the number of keys, and prints all findings.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ BACKUP_AGE_SECONDS_MAX = 60
 KEYS_COUNTED_MAX = 1_000_000
 MANY_KEYS = 100_000
 PREFIX_SHARE_MAX = 0.5
+"""With more than `MANY_KEYS` keys, one prefix may have this fraction of them without a warning."""
 
 
 @ctl_command(
@@ -98,10 +103,10 @@ def check_backup(url: str) -> Finding:
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
     if len(catalog.candidates) > 1:
-        ended = catalog.candidates[-2]
+        ended_period = catalog.candidates[-2]
         summary += (
-            f" Timeline {ended.timeline} has ended at revision {ended.last_revision}, so a restore "
-            "needs --timeline."
+            f" Timeline {ended_period.timeline} has ended at revision "
+            f"{ended_period.last_revision}, so a restore needs --timeline."
         )
         advice = "Check whether the cluster has lost data. If not, delete the older timelines."
         command = f"kvctl backup list {shlex.quote(url)}"
@@ -125,16 +130,16 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
             counts[b"/".join(folders[:3])] += 1
     except CallFailed:
         return  # skip the check: the user may lack permission to read all keys
-    [(prefix, largest)] = counts.most_common(1)
-    shown = prefix.decode(errors="backslashreplace")
-    if prefix and largest > PREFIX_SHARE_MAX * counts.total():
+    [(prefix, keys_in_prefix)] = counts.most_common(1)
+    prefix_text = prefix.decode(errors="backslashreplace")
+    if prefix and keys_in_prefix > PREFIX_SHARE_MAX * counts.total():
         yield Finding(
             "large-prefix",
             Severity.WARN,
             "Large prefix",
-            f"{largest / counts.total():.0%} of {count} keys begin with {shown}",
+            f"{keys_in_prefix / counts.total():.0%} of {count} keys begin with {prefix_text}",
             "Check whether they are all needed.",
-            f"kvctl tree {shlex.quote(shown)}",
+            f"kvctl tree {shlex.quote(prefix_text)}",
         )
     else:
         yield Finding("keys", Severity.OK, "Keys", f"Keys: {count}")

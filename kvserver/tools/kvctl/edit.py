@@ -55,11 +55,11 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def draft_file(value: bytes, value_format: str) -> Iterator[str]:
     """Write `value` to a temporary file for editing, and yield its path.
 
-    The file gets a private directory, because editors write backup copies next to it. Both are
-    deleted afterwards, unless the `with` block fails after the file was edited; the error message
-    then includes the path."""
+    The file is in a private directory, because editors write backup copies next to it. The
+    directory is deleted at the end. But if the command fails or is interrupted after an edit, the
+    file is kept, and the error message gives its path."""
     path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{value_format or 'txt'}")
-    on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     is_kept = False
     try:
         with os.fdopen(create_private(str(path)), "wb") as file:
@@ -74,7 +74,7 @@ def draft_file(value: bytes, value_format: str) -> Iterator[str]:
             f"{failure}. Your text is in {path}", failure.code, failure.endpoint
         ) from None
     finally:
-        signal.signal(signal.SIGINT, on_interrupt)
+        signal.signal(signal.SIGINT, previous_handler)
         if not is_kept:
             shutil.rmtree(path.parent)
 
@@ -89,19 +89,20 @@ def editor_command() -> list[str]:
 
 
 def run_editor(path: str, before: bytes, value_format: str) -> bytes:
-    """Open the file `path` in the user's editor and return the edited text. If the text has a
-    syntax error, the user can edit it again. Raises CommandFailed if there is no new value to
-    store."""
+    """Open the file `path` in the user's editor and return the edited text.
+
+    `before` is the original value. If the edit adds a syntax error, the user can edit again. Raises
+    `CommandFailed` if the editor fails, or the user doesn't correct the error."""
     editor = editor_command()
     while True:
         # Ignore Ctrl-C while the editor runs, because the editor handles it.
-        on_interrupt = signal.signal(signal.SIGINT, lambda *_: None)
+        previous_handler = signal.signal(signal.SIGINT, lambda *_: None)
         try:
             code = subprocess.run([*editor, path], check=False).returncode
         except OSError as error:
             raise CommandFailed(f"{editor[0]}: {os_reason(error)}") from None
         finally:
-            signal.signal(signal.SIGINT, on_interrupt)
+            signal.signal(signal.SIGINT, previous_handler)
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
         after = Path(path).read_bytes()

@@ -1,4 +1,4 @@
-"""`kvctl endpoint` (spec/tools.md §2.3)."""
+"""`kvctl endpoint`: prints the health, status or data hash of each member (spec/tools.md §2.3)."""
 
 from __future__ import annotations
 
@@ -52,9 +52,11 @@ def call_endpoints(
 
 
 def _report_failures(
-    results_by_endpoint: Iterable[tuple[str, EndpointResult]], what: str
+    results_by_endpoint: Iterable[tuple[str, EndpointResult]], requested_item: str
 ) -> tuple[list[tuple[str, Any]], str]:
-    """Print each failure; return the successful responses and the text of the last failure."""
+    """Print a line for each endpoint that failed to return `requested_item`, such as "status".
+
+    Return the (endpoint, response) pairs of the successful calls, and the last error text or ""."""
     responses = []
     last_failure = ""
     for address, result in results_by_endpoint:
@@ -63,7 +65,10 @@ def _report_failures(
         else:
             last_failure = failure_text(result.failure)
             cause = failure_cause(result.failure)
-            print(f"Failed to get the {what} of endpoint {address} ({cause})", file=sys.stderr)
+            print(
+                f"Failed to get the {requested_item} of endpoint {address} ({cause})",
+                file=sys.stderr,
+            )
     return responses, last_failure
 
 

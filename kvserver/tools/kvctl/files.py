@@ -1,4 +1,9 @@
-"""`kvctl tree`, `export` and `import`."""
+"""Commands that present keys as folders and files.
+
+- `kvctl tree` prints the keys as a tree of folders.
+- `kvctl export` writes keys and values to a YAML or NDJSON file.
+- `kvctl import` stores the keys of such a file in the cluster.
+"""
 
 from __future__ import annotations
 
@@ -103,10 +108,10 @@ class Folder:
                 continue
             name, child = rest.popleft()
             keys_below = child.count - 1 if child.is_key else child.count
-            shown = name
+            label = name
             if keys_below:
-                shown += separator + f"  {keys_below}".encode()
-            yield f"{indent}{'├── ' if rest else '└── '}{one_line(shown)}"
+                label += separator + f"  {keys_below}".encode()
+            yield f"{indent}{'├── ' if rest else '└── '}{one_line(label)}"
             stack.append((indent, rest))
             stack.append((indent + ("│   " if rest else "    "), deque(child.children.items())))
 
@@ -213,10 +218,11 @@ def import_keys(
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
     except OSError as error:
         raise CommandFailed(f"{name}: {os_reason(error)}") from None
-    new = sum(1 for change in changes if not change.base)
+    # `base` is the key's current mod_revision, or 0 if the key doesn't exist.
+    new_count = sum(1 for change in changes if not change.base)
     if name != "-" or dry_run:
         write_lines(("~ " if change.base else "+ ") + one_line(change.key) for change in changes)
-    print(f"{new} new, {len(changes) - new} changed")
+    print(f"{new_count} new, {len(changes) - new_count} changed")
     if dry_run or not changes:
         return
     if not yes and not click.confirm("Store these keys?", default=True):
@@ -224,8 +230,8 @@ def import_keys(
     stored = write_if_unmodified(connection, changes)
     if stored < len(changes):
         raise CommandFailed(
-            f"{stored} of {len(changes)} keys stored; then another client changed one of the rest. "
-            "Import again to see what is left"
+            f"{stored} of {len(changes)} keys stored; then another client changed one of the "
+            "remaining keys. Run the import again to store them"
         )
     print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
 

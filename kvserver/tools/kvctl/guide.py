@@ -28,13 +28,13 @@ def guide(arguments: tuple[str, ...]) -> None:
         for topic, path in topics.items():
             print(f"{topic:{width}}  {guides.sections(path)[0].title}")
         return
-    sections = guides.sections(_chosen("topic", arguments[0], topics))
+    sections = guides.sections(_look_up_choice("topic", arguments[0], topics))
     anchor = guides.anchor_of(" ".join(arguments[1:])) or sections[0].anchor
-    section = _chosen("section", anchor, {part.anchor: part for part in sections})
+    section = _look_up_choice("section", anchor, {part.anchor: part for part in sections})
     print(PICTURE.sub("", section.text).rstrip())
 
 
-def _chosen(kind: str, name: str, choices: Mapping[str, T]) -> T:
+def _look_up_choice(kind: str, name: str, choices: Mapping[str, T]) -> T:
     if name not in choices:
         bad_arguments(f'unknown {kind} "{name}"; choose one of: {", ".join(choices)}')
     return choices[name]

@@ -1,4 +1,11 @@
-"""`kvctl history`, `diff` and `undelete`: commands that read earlier revisions."""
+"""Commands that read earlier revisions of keys.
+
+- `kvctl history` lists the changes of a key or range.
+- `kvctl diff` compares the keys under a prefix at two revisions.
+- `kvctl undelete` stores deleted keys again.
+
+In text output, secrets such as passwords are *masked*: replaced by a placeholder.
+"""
 
 from __future__ import annotations
 
@@ -87,11 +94,11 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
     previous: dict[bytes, bytes] = {}
     for event in reversed(events):
         kv = event.kv
-        what = "deleted"
+        description = "deleted"
         if event.type != DELETE:
             summary = _change_summary(kv.key, previous.get(kv.key, b""), kv.value)
-            what = f"version {kv.version}, {summary}"
-        lines.append(f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {what}")
+            description = f"version {kv.version}, {summary}"
+        lines.append(f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {description}")
         previous[kv.key] = kv.value
     yield from reversed(lines)
     if compacted:
@@ -120,8 +127,9 @@ def _change_line(change: Difference) -> str:
 def _value_summary(key: bytes, value: bytes) -> str:
     """Describe a value by its size and its quoted first characters. Secrets are masked."""
     content = masked(labelled(key, value))
-    shown = quoted(content[: SHOWN_CHARACTERS * 4])[1:-1]
-    if len(shown) > SHOWN_CHARACTERS or len(content) > SHOWN_CHARACTERS * 4:
+    bytes_max = SHOWN_CHARACTERS * 4  # a UTF-8 character has up to 4 bytes
+    shown = quoted(content[:bytes_max])[1:-1]
+    if len(shown) > SHOWN_CHARACTERS or len(content) > bytes_max:
         shown = shown[:SHOWN_CHARACTERS] + "…"
     return f'{human_size(len(value))}: "{shown}"'
 
@@ -165,11 +173,11 @@ def diff(
         return all_keys(connect(), prefix, revision), revision
 
     old, from_rev = read(at, from_rev, backup_url)
-    new, later = read("", to_rev, backup_url if to_rev else "")
+    new, later_rev = read("", to_rev, backup_url if to_rev else "")
     for _, before, after in paired(old, new):
         if before and after and before.value == after.value:
             continue
-        write_lines(diff_lines(before, after, from_rev, later, is_raw=raw))
+        write_lines(diff_lines(before, after, from_rev, later_rev, is_raw=raw))
 
 
 def diff_lines(
@@ -180,9 +188,11 @@ def diff_lines(
     *,
     is_raw: bool,
 ) -> Iterator[str]:
-    """Yield the lines of `kvctl diff` for one key, with secrets masked. They list the changed
-    fields or words. With `is_raw`, or if the key was created or deleted, they are a unified
-    diff."""
+    """Yield the lines of `kvctl diff` for one key, with secrets masked.
+
+    `before` is None if the key was created, and `after` is None if it was deleted. In these cases,
+    and with `is_raw`, the output is a unified diff. Otherwise it lists the changed fields or
+    words."""
     present = before or after
     assert present is not None
     name = quoted(present.key)[1:-1]
@@ -254,10 +264,10 @@ def undelete(
     default_start = 1 if is_all else 0
     past = PastChanges(connection.client, key, range_end, since_rev or default_start)
     deletions = past.read(0 if prefix else 1, deletions_only=True)
-    newest = {event.kv.key: event for event in reversed(deletions)}
+    last_deletions = {event.kv.key: event for event in reversed(deletions)}
     for kv in connection.client.range(key, range_end, keys_only=True).kvs:
-        newest.pop(kv.key, None)
-    restorable = [event for event in newest.values() if event.HasField("prev_kv")]
+        last_deletions.pop(kv.key, None)
+    restorable = [event for event in last_deletions.values() if event.HasField("prev_kv")]
     unsearched_note = ""
     if past.unread:
         unsearched_note = past.unread_note

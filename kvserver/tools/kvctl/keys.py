@@ -1,4 +1,8 @@
-"""`kvctl put`, `get`, `del`, `txn` and `compaction` (spec/tools.md §2.1)."""
+"""The basic key commands: `kvctl put`, `get`, `del`, `txn` and `compaction` (spec/tools.md §2.1).
+
+A line of a transaction is a `put`, `get` or `del` command. So these commands share their helpers
+with `txn`: `*_request` builds the request, and `*_lines` formats the response.
+"""
 
 from __future__ import annotations
 
@@ -277,12 +281,14 @@ def range_in_backup(
     descends = request.sort_order == SORT_ORDERS["DESCEND"]
     kvs.sort(key=attrgetter(SORT_FIELDS[request.sort_target]), reverse=descends)
     kvs = [] if request.count_only else kvs
-    shown = kvs[: request.limit] if request.limit > 0 else kvs
+    limited_kvs = kvs[: request.limit] if request.limit > 0 else kvs
     if request.keys_only:
-        for kv in shown:
+        for kv in limited_kvs:
             kv.value = b""
     header = rpc_pb2.ResponseHeader(revision=revision)
-    return rpc_pb2.RangeResponse(header=header, kvs=shown, more=len(shown) < len(kvs), count=count)
+    return rpc_pb2.RangeResponse(
+        header=header, kvs=limited_kvs, more=len(limited_kvs) < len(kvs), count=count
+    )
 
 
 def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
@@ -417,8 +423,8 @@ _COMPARISON = re.compile(
     re.VERBOSE,
 )
 _WORD = re.compile(r"""\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'" \t\n\f\r][^ \t\n\f\r]*""")
-# Matches a line without its leading and trailing spaces. `strip` isn't used, because
-# Python's `\s` and `strip` treat more characters as spaces than Go's `\s` and `TrimSpace`.
+# Matches a line without its leading and trailing spaces. Python's `strip` would also remove the
+# characters 0x1c to 0x1f, which etcdctl keeps.
 _TRIMMED = re.compile(r"[\S\x1c-\x1f](?:.*[\S\x1c-\x1f])?")
 COMPARISON_OPERATORS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
@@ -431,7 +437,8 @@ def _unquoted(text: str) -> bytes:
 
 
 def parse_comparison(line: str) -> rpc_pb2.Compare:
-    """Parse a comparison of a transaction, such as `mod("key") > "0"`. Raises `CommandFailed`."""
+    """Parse a comparison of a transaction, such as `mod("key") > "0"`. Raises `CommandFailed` if
+    the line is malformed."""
     match = _COMPARISON.match(line)
     if match is None or match["operator"] not in COMPARISON_OPERATORS:
         raise CommandFailed(f"malformed comparison: {line}", EXIT_BAD_INPUT)
@@ -497,12 +504,12 @@ def split_words(line: str) -> list[str]:
     """Split a line into words at spaces outside of quotes. Go's escapes are decoded only in words
     with double quotes."""
 
-    def plain(word: str) -> str:
+    def without_quotes(word: str) -> str:
         if word.startswith('"'):
             return os.fsdecode(_unquoted(word))
         return word[1:-1] if word.startswith("'") else word
 
-    return [plain(word) for word in _WORD.findall(line)]
+    return [without_quotes(word) for word in _WORD.findall(line)]
 
 
 def txn_lines(response: rpc_pb2.TxnResponse, is_hex: bool) -> Iterator[str | bytes]:

@@ -1,4 +1,4 @@
-"""`kvctl lease …` (spec/tools.md §2.2)."""
+"""`kvctl lease`: grants, renews, lists and revokes leases (spec/tools.md §2.2)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, call_errors, parse_id
 
 NOT_FOUND = "etcdserver: requested lease not found"
-ENDLESS_SECONDS = 86400.0
+FIRST_RENEWAL_SECONDS_MAX = 86400.0
+"""How long `keep-alive` retries its first request, when it doesn't know the lease's TTL yet."""
 
 
 def _lease_argument(arguments: tuple[str, ...], error: str) -> int:
@@ -119,7 +120,7 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
     lease_id = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
     connection = Connection(settings, warns_if_unreachable=not once)
-    deadline = monotonic() + ENDLESS_SECONDS
+    deadline = monotonic() + FIRST_RENEWAL_SECONDS_MAX
     while True:
         # Retry an unresponsive member for as long as the lease may still exist.
         seconds = None if once else deadline - monotonic()

@@ -1,4 +1,4 @@
-"""The command `kvctl`."""
+"""The entry point of `kvctl`, and the table of its commands."""
 
 from __future__ import annotations
 
@@ -155,8 +155,8 @@ def main() -> NoReturn:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
         code = run_kvctl(sys.argv[1:])
-    except SystemExit as signalled:
-        code = int(signalled.code or 0)
+    except SystemExit as exit_request:
+        code = int(exit_request.code or 0)
     sys.stdout.flush()
     sys.stderr.flush()
     # Skip the interpreter's normal shutdown, because gRPC's threads can block it.

@@ -1,4 +1,4 @@
-"""`kvctl move-leader`, `alarm`, `defrag` and `downgrade` (spec/tools.md §2.3)."""
+"""Maintenance: `kvctl move-leader`, `alarm`, `defrag`, `downgrade` (spec/tools.md §2.3)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`kvctl member` (spec/tools.md §2.3)."""
+"""`kvctl member`: lists, adds, updates, promotes and removes members (spec/tools.md §2.3)."""
 
 from __future__ import annotations
 
@@ -114,21 +114,23 @@ def _member_added_lines(
     added = response.member
     kind = " as learner " if added.isLearner else " "
     yield f"Member {added.ID:16x} added{kind}to cluster {response.header.cluster_id:16x}"
-    initial = ",".join(
+    initial_cluster = ",".join(
         f"{name if member.ID == added.ID else member.name}={url}"
         for member in response.members
         for url in member.peerURLs
     )
     yield ""
     yield f"ETCD_NAME={quoted(name)}"
-    yield f"ETCD_INITIAL_CLUSTER={quoted(initial)}"
+    yield f"ETCD_INITIAL_CLUSTER={quoted(initial_cluster)}"
     yield f"ETCD_INITIAL_ADVERTISE_PEER_URLS={quoted(peer_urls)}"
     yield 'ETCD_INITIAL_CLUSTER_STATE="existing"'
 
 
 def find_member_id(client: Client, text: str, error: str = BAD_MEMBER_ID) -> int:
-    """Return the ID of the member whose name or hexadecimal ID is `text`. Raises `CommandFailed`
-    if several members match, or with the message `error` if `text` is neither a name nor an ID."""
+    """Return the ID of the member whose name or hexadecimal ID is `text`.
+
+    Raises `CommandFailed` if several members match, or if `text` is neither a name nor an ID.
+    `error` is the message for the second case."""
     if text and not FULL_ID.fullmatch(text):
         members = client.list_members(serializable=True).members
         ids: list[int] = [

@@ -1,4 +1,8 @@
-"""`kvctl make-mirror` (spec/tools.md §2.6)."""
+"""`kvctl make-mirror`: copies keys to another cluster and keeps them up to date.
+
+It first copies all keys as of one revision. Then it watches the source cluster, and repeats each
+later change at the destination (spec/tools.md §2.6).
+"""
 
 from __future__ import annotations
 

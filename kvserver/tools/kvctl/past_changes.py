@@ -1,4 +1,9 @@
-"""Reads changes, newest first, for `kvctl history`, `blame`, `log` and `undelete`."""
+"""Reads past changes, newest first, for `kvctl history`, `blame`, `log` and `undelete`.
+
+The changes are found with a *replay*: a watch that starts at an old revision. On etcd, a long
+replay can delay writes, so by default only recent revisions are replayed. `--all` removes that
+limit.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +30,8 @@ ALL_OPTION = Switch.option(
 class PastChanges:
     """Reads the past changes of a key or a range.
 
-    To *replay* revisions means to read their events with a watch. `replay_from` is the oldest
-    revision to replay; if it is 0, `ReplayLimit` chooses that revision. The attribute `compacted`
-    is the cluster's compact revision."""
+    `replay_from` is the oldest revision to replay; with 0, `ReplayLimit` decides how far back to
+    go. The attribute `compacted` is the revision up to which the cluster's history is compacted."""
 
     def __init__(self, client: Client, key: bytes, range_end: bytes, replay_from: int) -> None:
         self._client = client
@@ -84,12 +88,12 @@ class PastChanges:
             return start, list(reversed(deque(wanted, maxlen=limit or None)))
 
         replay = partial(self._replay, has_prev=deletions_only)
-        oldest = max(self.compacted + 1, 2)
+        oldest = max(self.compacted + 1, 2)  # the first write has revision 2
         first = max(self._replay_start(self._newest), oldest)
         if limit:
             for window in replay_backwards(replay, collect, first=first, last=self._newest):
                 yield from window.entries
-        else:  # all events are needed, so one replay is cheaper than several windows
+        else:  # all events are needed, so one replay is cheaper than several short ones
             _, events = collect(first, replay(first, self._newest))
             yield from events
         if first > oldest and not self._replay_from:

@@ -38,8 +38,11 @@ LEASED_OPTION = click.option(
 def restoring_changes(
     connection: Connection, keys: Iterable[tuple[bytes, bytes, int, int]], leased: Leased
 ) -> list[Change]:
-    """Return the changes that restore `keys`, each given as (key, value, lease, current
-    mod_revision). Print a warning for each key that is left out or loses its lease."""
+    """Return the writes that restore `keys`, for `kvctl import` and `undelete`.
+
+    Each item is (key, old value, old lease, current mod_revision); the mod_revision is 0 if the key
+    is missing. `leased` is the `--leased` option, which decides what happens to a missing key that
+    had a lease. A warning is printed for each key that is left out or loses its lease."""
     lease_exists = cache(lambda lease: connection.client.get_lease(lease).TTL >= 0)
     changes = []
     skipped = 0

@@ -1,4 +1,4 @@
-"""`kvctl snapshot save` (spec/tools.md §2.6)."""
+"""`kvctl snapshot save`: downloads one member's database to a file (spec/tools.md §2.6)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, call_errors
 
-ENDLESS_SECONDS = 86400.0
+DEFAULT_TIMEOUT_SECONDS = 86400.0
 
 
 snapshot = CtlGroup("snapshot", help="Back up a member. `kvutl snapshot` restores backups.")
@@ -25,7 +25,9 @@ def save(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             f"[{' '.join(connection.endpoints)}]",
             EXIT_INTERRUPTED,
         )
-    seconds = settings.command_timeout if "command_timeout" in settings.given else ENDLESS_SECONDS
+    seconds = (
+        settings.command_timeout if "command_timeout" in settings.given else DEFAULT_TIMEOUT_SECONDS
+    )
     try:
         with (
             call_errors(EXIT_INTERRUPTED),

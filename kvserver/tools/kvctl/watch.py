@@ -1,4 +1,8 @@
-"""`kvctl watch` (spec/tools.md §2.1)."""
+"""`kvctl watch`: prints changes as they happen, and can run a program for each change.
+
+With `--interactive`, it reads `watch` commands from standard input, and runs each watch in a
+separate thread (spec/tools.md §2.1).
+"""
 
 from __future__ import annotations
 
@@ -70,12 +74,12 @@ def watch(
     interactive: bool,
 ) -> None:
     settings.command_timeout = SECONDS_MAX
-    from_environment = _range_of_environment()
+    environment_range = _range_of_environment()
     if interactive:
-        _run_interactively(Connection(settings, warns_if_unreachable=True), from_environment)
-    if arguments and from_environment:
+        _run_interactively(Connection(settings, warns_if_unreachable=True), environment_range)
+    if arguments and environment_range:
         bad_arguments(f"{BAD_ARGUMENT_COUNT} (found conflicting environment key)")
-    request = watch_request([*from_environment, *arguments], is_prefix=prefix, has_prev_kv=prev_kv)
+    request = watch_request([*environment_range, *arguments], is_prefix=prefix, has_prev_kv=prev_kv)
     printer = EventPrinter(
         Connection(settings, warns_if_unreachable=True), program, prints_progress=progress_notify
     )
@@ -103,7 +107,7 @@ def watch_request(
     return rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, prev_kv=has_prev_kv)
 
 
-def _run_interactively(connection: Connection, from_environment: Sequence[str]) -> None:
+def _run_interactively(connection: Connection, environment_range: Sequence[str]) -> None:
     """Read `watch` commands from standard input and run the watches until the input ends."""
     printers: list[EventPrinter] = []
     for line in sys.stdin:
@@ -117,19 +121,19 @@ def _run_interactively(connection: Connection, from_environment: Sequence[str]) 
             print(f"Invalid command {line.rstrip()} (only support watch)", file=sys.stderr)
         else:
             try:
-                printers.append(_start_watch(connection, words[1:], from_environment))
+                printers.append(_start_watch(connection, words[1:], environment_range))
             except (CommandFailed, click.UsageError) as error:
                 print(f"Invalid command {line.rstrip()} ({error})", file=sys.stderr)
     raise CommandFailed("error reading watch request line: EOF", EXIT_BAD_INPUT)
 
 
 def _start_watch(
-    connection: Connection, words: list[str], from_environment: Sequence[str]
+    connection: Connection, words: list[str], environment_range: Sequence[str]
 ) -> EventPrinter:
     with watch.make_context("watch", words, obj=CtlSettings(), help_option_names=[]) as context:
         options = context.params
     request = watch_request(
-        [*from_environment, *options["arguments"]],
+        [*environment_range, *options["arguments"]],
         is_prefix=options["prefix"],
         has_prev_kv=options["prev_kv"],
     )

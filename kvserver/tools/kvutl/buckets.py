@@ -1,5 +1,8 @@
-"""`kvutl buckets`, `keys`, `get`, `stats` and `compact`, the equivalents of the `bbolt`
-tool's commands (spec/tools.md §4.4)."""
+"""`kvutl buckets`, `keys`, `get`, `stats` and `compact`: low-level access to a database file.
+
+They replace the commands of the `bbolt` tool (spec/tools.md §4.4). A *bucket* is a table of the
+database, such as `key`, `lease` or `meta`. `compact` removes free pages, not old revisions.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +118,10 @@ def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
 
 
 def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
-    """Write a compacted copy of a database, in the same file format. Raises CommandFailed."""
+    """Copy the database at `path` to the file `output`, in the same format but without free pages.
+
+    With `is_synced`, wait until the copy is on disk. Raises `CommandFailed` if `path` isn't a
+    database, or `output` can't be created."""
     with open_database(path) as database:
         try:
             descriptor = create_private(output)
@@ -147,6 +153,6 @@ def _write_image(database: BboltDatabase, descriptor: int) -> None:
             fs.write(descriptor, pages, offset, sync=False)
             offset += len(pages)
         writer.end()
-    metas = writer.finish()
+    meta_pages = writer.finish()
     fs.write(descriptor, writer.take(), offset, sync=False)
-    fs.write(descriptor, metas, 0, sync=False)
+    fs.write(descriptor, meta_pages, 0, sync=False)

@@ -1,6 +1,13 @@
-"""`kvutl check`: verifies that a member's database, log and snapshots are consistent.
+"""`kvutl check`: looks for damage in the files of a stopped member.
 
-It reads them with the server's functions, so it rejects the same directories as the server."""
+It checks that:
+
+1. the write-ahead log and the snapshot files can be read;
+2. the database's key records have consistent revisions, versions and leases;
+3. the database's applied index matches the log.
+
+The log is read with the server's startup code, so the check rejects the same logs as the server.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +61,10 @@ from kvserver.tools.kvutl.options import path_argument, utl_command
 PROBLEMS_MAX = 20
 GUIDE = "recovery#a-member-doesnt-start"
 ADVICE = (
-    "Restart the member: if the others have a quorum, Keydeck repairs it from them. If the "
-    "problem remains, remove the member and add it again with an empty data directory. If the "
-    "cluster has only one or two members, restore a backup (kvutl snapshot restore), or salvage "
-    "the intact data (kvutl salvage)"
+    "Restart the member: if the other members have a quorum, it repairs itself from their data. "
+    "If the problem remains, remove the member and add it again with an empty data directory. "
+    "If the cluster has only one or two members, restore a backup (kvutl snapshot restore), or "
+    "salvage the intact data (kvutl salvage)"
 )
 
 
@@ -100,7 +107,7 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
         except DamagedLog as error:
             yield f"The write-ahead log can't be read: {_without_advice(error)}"
     try:
-        applied = 0
+        applied_index = 0
         members: list[bytes] = []
         # Skip a missing or empty database, because the member may rebuild it from the log.
         if not is_directory or has_content(layout.database):
@@ -108,11 +115,11 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
                 if isinstance(database, BboltDatabase):
                     database.image.check()
                 yield from check_records(database)
-                applied = _read_integer(database, META, CONSISTENT_INDEX)
+                applied_index = _read_integer(database, META, CONSISTENT_INDEX)
                 if log is not None:
                     members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
         if log is not None:
-            yield from _compare_log_with_database(fs, layout, log, applied, members)
+            yield from _compare_log_with_database(fs, layout, log, applied_index, members)
     except (DamagedDatabase, ImageError, CommandFailed) as error:
         yield f"The database can't be read: {_without_advice(error)}"
 
@@ -141,20 +148,22 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
 
 
 def _compare_log_with_database(
-    fs: FileSystem, layout: DataDir, log: StoredLog, applied: int, members: list[bytes]
+    fs: FileSystem, layout: DataDir, log: StoredLog, applied_index: int, members: list[bytes]
 ) -> Iterator[str]:
     """Yield messages if the log doesn't match the database's applied index or member IDs."""
     received = Snapshotter(fs, layout.snap).database_path(log.snapshot_index)
     # Check a received snapshot instead of the database if the next start will install the snapshot.
-    if applied < log.snapshot_index and fs.exists(received):
+    if applied_index < log.snapshot_index and fs.exists(received):
         with open_database(received) as database:
-            applied = max(log.snapshot_index, _read_integer(database, META, CONSISTENT_INDEX))
+            applied_index = max(log.snapshot_index, _read_integer(database, META, CONSISTENT_INDEX))
             members = []
     try:
         # A member that was still stopping may have appended to the log since it was read.
-        has_log_grown = applied > log.last_index and applied <= _read_log(fs, layout).last_index
+        has_log_grown = (
+            applied_index > log.last_index and applied_index <= _read_log(fs, layout).last_index
+        )
         if not has_log_grown:
-            check_indexes(log, applied)
+            check_indexes(log, applied_index)
     except (DamagedDatabase, DamagedLog) as error:
         yield f"The database doesn't match the log: {_without_advice(error)}"
     member = f"{decode_metadata(log.contents.metadata).node_id:x}"
@@ -172,11 +181,13 @@ def check_records(database: Database, *, is_backup: bool = False) -> Iterator[st
 
     With `is_backup`, a key whose lease is missing only causes a printed warning, because the backup
     can still be restored."""
-    with key_table() as seen:
-        yield from _check_records(database, seen, is_backup)
+    with key_table() as last_versions:
+        yield from _check_records(database, last_versions, is_backup)
 
 
-def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -> Iterator[str]:
+def _check_records(
+    database: Database, last_versions: KeyTable[bytes], is_backup: bool
+) -> Iterator[str]:
     compacted = _read_integer(database, META, SCHEDULED_COMPACT_REVISION)
     leases = _lease_ids(database)
     missing_leases: dict[bytes, int] = {}
@@ -199,7 +210,9 @@ def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -
             except DecodeError:
                 yield f"Revision {main} is not readable"
                 continue
-            yield from _check_version(kv, revision_key, _record_version(seen, kv), compacted)
+            yield from _check_version(
+                kv, revision_key, _record_version(last_versions, kv), compacted
+            )
             missing_leases.pop(kv.key, None)
             if kv.lease and kv.lease not in leases:
                 missing_leases[kv.key] = kv.lease
@@ -213,11 +226,12 @@ def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -
         print(f"database ({database.format}): {records} records, up to revision {revision}")
 
 
-def _record_version(seen: KeyTable[bytes], kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
-    """Store a key's version and create revision, and return the previous ones."""
-    before = seen.get(kv.key)
+def _record_version(last_versions: KeyTable[bytes], kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
+    """Store the version and create revision of `kv` in `last_versions`. Return these two fields of
+    the key's previous record, or None if this is its first record."""
+    before = last_versions.get(kv.key)
     numbers = kv_pb2.KeyValue(version=kv.version, create_revision=kv.create_revision)
-    seen.set(kv.key, numbers.SerializeToString())
+    last_versions.set(kv.key, numbers.SerializeToString())
     return None if before is None else kv_pb2.KeyValue.FromString(before)
 
 

@@ -1,6 +1,9 @@
-"""Opens a member's database to read it: Keydeck's LMDB file, etcd's bbolt file, or a snapshot.
+"""Opens a database file read-only for `kvutl`, whichever format it has.
 
-Nothing is written.
+Keydeck's database is an LMDB file; etcd's database and all snapshots are bbolt files. `Database` is
+the common interface. As in bbolt, its tables are called *buckets*.
+
+This module also detects common mistakes, such as a compressed backup or a wrong `--wal-dir`.
 """
 
 from __future__ import annotations
@@ -181,7 +184,7 @@ class BboltDatabase:
             depth=max((depth for _, _, depth in pages), default=0),
             branch_pages=sum(1 for flags, _, _ in pages if flags == BRANCH),
             leaf_pages=sum(1 for flags, _, _ in pages if flags == LEAF),
-            overflow_pages=sum(span - 1 for _, span, _ in pages),
+            overflow_pages=sum(page_count - 1 for _, page_count, _ in pages),
         )
 
 

@@ -1,5 +1,8 @@
-"""`kvutl dump-db` and `dump-logs`, with the output of etcd-dump-db and etcd-dump-logs
-(spec/tools.md §4.1, §4.2)."""
+"""Prints a member's files as text, for debugging (spec/tools.md §4.1, §4.2).
+
+- `kvutl dump-db` prints the buckets (tables) of the database, as etcd-dump-db does.
+- `kvutl dump-logs` prints the entries of the write-ahead log, as etcd-dump-logs does.
+"""
 
 from __future__ import annotations
 
@@ -202,6 +205,7 @@ REQUEST_TYPES = {
     "IRRLeaseRevoke": "lease_revoke",
     "IRRLeaseCheckpoint": "lease_checkpoint",
 }
+"""Maps a value of `--entry-type` to the field of InternalRaftRequest (IRR) that it selects."""
 ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQUEST_TYPES)
 ALL_ENTRY_TYPES = "Normal,ConfigChange"
 
@@ -257,13 +261,13 @@ def dump_logs(
     log = _read_log(layout, start_index)
     entries = [entry for entry in log.contents.entries if not end_index or entry.index < end_index]
     write_lines(_header_lines(log, entries, start_index))
-    shown = [entry for entry in entries if any(_has_type(entry, name) for name in types)]
+    selected_entries = [entry for entry in entries if any(_has_type(entry, name) for name in types)]
     if stream_decoder:
         with decoder(stream_decoder) as columns:
-            write_lines(_entry_line(entry) + columns(entry) for entry in shown)
+            write_lines(_entry_line(entry) + columns(entry) for entry in selected_entries)
     else:
-        write_lines(map(_entry_line, shown))
-    print(f"\nEntry types ({entry_type}) count is : {len(shown)}")
+        write_lines(map(_entry_line, selected_entries))
+    print(f"\nEntry types ({entry_type}) count is : {len(selected_entries)}")
 
 
 def _read_log(layout: DataDir, start_index: int) -> StoredLog:
@@ -280,6 +284,7 @@ def _read_log(layout: DataDir, start_index: int) -> StoredLog:
             contents.hard_state = decode_hard_state(data)
         elif kind == RecordType.ENTRY:
             entry = entry_value(raft_pb2.Entry.FromString(data), data)
+            # An entry replaces all earlier records with the same or a higher index.
             while contents.entries and contents.entries[-1].index >= entry.index:
                 contents.entries.pop()
             if entry.index >= start_index:
@@ -370,11 +375,11 @@ def _has_type(entry: Entry, name: str) -> bool:
 
 
 def _entry_line(entry: Entry) -> str:
-    place = f"{entry.term:4}\t{entry.index:10}"
+    term_and_index = f"{entry.term:4}\t{entry.index:10}"
     if entry.type != EntryType.NORMAL:
-        return f"{place}\tconf\t{_conf_text(entry)}"
+        return f"{term_and_index}\tconf\t{_conf_text(entry)}"
     request = _decode_request(entry)
-    return f"{place}\tnorm\t{'???' if request is None else _request_text(request)}"
+    return f"{term_and_index}\tnorm\t{'???' if request is None else _request_text(request)}"
 
 
 def _conf_text(entry: Entry) -> str:

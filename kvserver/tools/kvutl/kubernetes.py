@@ -1,4 +1,8 @@
-"""`kvutl kubernetes`, which shows the Kubernetes objects in a database file or snapshot."""
+"""`kvutl kubernetes`, which shows the Kubernetes objects in a database file or snapshot.
+
+The file stores each version of a key under its encoded revision (the *revision key*), not under the
+key's name. Finding an object therefore needs a scan of all versions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command `kvutl`."""
+"""Registers the commands of `kvutl`, and chooses the hint to print after an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`kvutl defrag`, `hashkv` and `migrate` (spec/tools.md §3)."""
+"""Maintenance commands for the files of a stopped member (spec/tools.md §3).
+
+- `kvutl defrag` rewrites the database without its free space.
+- `kvutl hashkv` prints the hash of the keys' history, for comparing members.
+- `kvutl migrate` converts a data directory between etcd's and Keydeck's format.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +124,10 @@ class KeyTableScanner:
         self._buffered: list[Pair] = []
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
-        """Return the next batch of key-value records. It may exceed `bytes_max`."""
+        """Return up to `limit` records whose database keys are below `last`.
+
+        `first` is ignored, because each call continues where the previous call ended. The result
+        may be larger than `bytes_max`."""
         while len(self._buffered) < limit:
             if 0 < bytes_max <= sum(len(record) for _, record in self._buffered):
                 break
@@ -133,8 +141,10 @@ class KeyTableScanner:
 
 
 def check_revision(database: Database, revision: int) -> tuple[int, int]:
-    """Return the compact revision and the newest revision. Raises CommandFailed if
-    `revision` is compacted or in the future."""
+    """Check that the database has `revision`, and return (compact revision, newest revision).
+
+    The compact revision is -1 if there has been no compaction. Raises `CommandFailed` if `revision`
+    is compacted or in the future."""
     compacted = database.get(META, SCHEDULED_COMPACT_REVISION)
     compact_revision = main_of(compacted) if compacted else -1
     newest = next((main_of(revision_key) for revision_key, _ in database.newest_first(KEY)), 1)

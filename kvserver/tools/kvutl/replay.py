@@ -1,4 +1,8 @@
-"""Reads the intact part of a write-ahead log, and applies it to a database without a member."""
+"""Recovers writes from a write-ahead log that may be damaged, for `kvutl salvage`.
+
+1. `read_intact_log` reads the entries up to the first damaged record.
+2. `Replay` applies them to a database. It uses the server's state machines, but starts no member.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,7 @@ class IntactLog(NamedTuple):
 
     entries: list[Entry]
     commit: int
+    """The index of the last entry that is known to be committed."""
     problem: str
     """Why further entries may be missing; empty if the log is intact."""
     has_all_writes: bool
@@ -65,6 +70,7 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
         entry_terms = [entry.term for entry in committed]
         snapshot_terms = [snapshot.term for snapshot in read.snapshots]
         last_term = max([term, *entry_terms, *snapshot_terms])
+        # `lost_term` is set if a repair has emptied the log.
         if end is not None and end.lost_term and last_term <= end.lost_term:
             problem = "the member hasn't finished its repair"
     except (WalDamaged, FileNotFoundError) as error:
@@ -77,7 +83,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     known_commit = max([contents.hard_state.commit, *snapshot_indexes])
     if not problem and known_commit > after + len(contents.entries):
         problem = f"the log lacks the entries up to {known_commit}"
-    # A restore writes a snapshot record right after the entries that add the members.
+    # The log of a cluster that was restored from a backup lacks the writes in that backup. Such a
+    # log has a snapshot record right after the first entries, which add the members.
     normal_indexes = (entry.index for entry in contents.entries if entry.type == EntryType.NORMAL)
     first_normal = next(normal_indexes, None)
     is_restored = first_normal is None or any(

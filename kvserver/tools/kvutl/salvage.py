@@ -1,8 +1,12 @@
 """`kvutl salvage`: creates a new cluster from the intact data in a damaged data directory.
 
-The intact rows of the database and the log's entries after them go into a temporary database, which
-is then restored like a backup. A log that still begins with the cluster's first entry replaces a
-damaged database entirely."""
+1. Copy the intact rows of the member's database to a temporary database.
+2. Apply the log entries that are newer than the member's database.
+3. Restore the temporary database like a backup, and print what was lost.
+
+If the database is damaged but the log still has every write since the cluster was created, step 1
+is skipped and the whole log is applied.
+"""
 
 from __future__ import annotations
 
@@ -125,8 +129,8 @@ def _read_intact_data(fs: FileSystem, source: DataDir) -> tuple[IntactRows | Non
     applied = int.from_bytes(position or b"")
     if rows is None or position is None or rows.incomplete_tables():
         log = read_intact_log(fs, source, 0)
-        reaches_database = len(log.entries) >= applied if position else not log.problem
-        if log.has_all_writes and (rows is None or reaches_database):
+        log_covers_database = len(log.entries) >= applied if position else not log.problem
+        if log.has_all_writes and (rows is None or log_covers_database):
             return None, log._replace(commit=max(log.commit, applied))
     if rows is None:
         raise CommandFailed(

@@ -1,4 +1,9 @@
-"""`kvutl snapshot save`, `status`, `restore` and `verify` (spec/tools.md §3)."""
+"""`kvutl snapshot`: saves, checks and restores backups (spec/tools.md §3).
+
+`restore` creates one member's data directory from a snapshot file or a continuous backup. Clients
+may have seen newer revisions than the backup has, so a restore can raise the revision (a *bump*)
+and mark the earlier revisions as compacted. Watching clients then read their keys again.
+"""
 
 from __future__ import annotations
 
@@ -242,8 +247,10 @@ def _warn_of_growth(snapshot_bytes: int, target: DataDir) -> None:
 
 
 def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: str) -> NewCluster:
-    """Validate the cluster options of a restore and return the new cluster's configuration. Raises
-    RestoreRefused, or ValueError for malformed options."""
+    """Validate the cluster options of a restore and return the new cluster's configuration.
+
+    Raises `ValueError` for a malformed option. Raises `RestoreRefused` if `initial_cluster` repeats
+    a URL, or doesn't list the member `name` with `advertised_urls`."""
     peers = parse_initial_cluster(initial_cluster)
     advertised = parse_urls(advertised_urls)
     if name not in peers:
