@@ -4,15 +4,21 @@ A member owns one `RawNode` and drives it from its event loop: messages, ticks a
 `Ready` values come out, and `plan_ready` defines the order in which they are processed. The rules
 are those of etcd (spec/raft.md), so both can share a cluster.
 
-    rawnode        the interface                         ready, plan  work for the owner, in order
-    types          messages and entries                  codec        their encoding
-    storage, log   the log in memory                     config       settings
-    state          mutable state, transitions of roles   step         dispatches messages
-    election       ticks, campaigns, votes               follower, candidate, leader   handlers
-    replication    appends of a leader                   commits      how followers learn of commits
-    progress       the leader's state of one follower    tracker      of all followers; votes
-    inflights      window of unacknowledged appends      read_only    reads confirmed by heartbeats
-    quorum         majorities                            status       information for operators
-    confchange     configurations and their changes      reconfigure  applies them
-    invariants     assertions in production              errors       exceptions, `check`
+    rawnode                       the public interface
+    ready, plan                   the work that raft asks for, and its order
+    types, codec                  messages and entries, and their encoding
+    config                        settings
+    storage, log                  the log in memory
+    state                         mutable state, and changes of role
+    step                          passes each message to its handler
+    follower, candidate, leader   the message handlers of each role
+    election                      timers, campaigns and votes
+    replication                   sends the leader's entries and heartbeats
+    commits                       sends the leader's commit index
+    progress, inflights           one follower's position in the log, and its unacknowledged appends
+    tracker, quorum               the progress and votes of all members, and their majorities
+    read_only                     reads that wait until heartbeats confirm the leader
+    confchange, reconfigure       compute a new configuration, and put it into effect
+    status                        information for operators
+    invariants, errors            checks that also run in production, and exceptions
 """

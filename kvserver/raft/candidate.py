@@ -1,6 +1,7 @@
 """Message handlers of candidates and pre-candidates (spec/raft.md §5).
 
-The only difference: a candidate counts vote responses, and a pre-candidate pre-vote responses."""
+A pre-candidate asks whether it would win an election, before it starts a new term as a candidate.
+Both roles have the same handlers, except that a pre-candidate counts pre-votes instead of votes."""
 
 from __future__ import annotations
 
@@ -31,8 +32,8 @@ def _count_vote(raft: Raft, message: Message) -> None:
 
 
 def _count_pre_vote(raft: Raft, message: Message) -> None:
-    """Count a pre-vote response. A granted pre-vote is ignored unless it is for this member's next
-    term, because it answers an older campaign."""
+    """Count a pre-vote response. A granted pre-vote must be for this member's next term. Otherwise
+    it belongs to an older campaign, and is ignored."""
     if message.reject or message.term == raft.term + 1:
         election.count_vote(raft, message.from_, not message.reject)
 

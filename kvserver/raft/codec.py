@@ -1,10 +1,12 @@
-"""Converts raft's values to raftpb and back (spec/raft-wire.md §1, §2).
+"""Converts raft's messages, entries and snapshots to etcd's protobuf format (raftpb) and back
+(spec/raft-wire.md §1, §2).
 
-Encoding omits zero values, except those that every release writes (HardState,
-ConfState.auto_leave). Decoding accepts the form of any release: explicit zeros, packed lists,
-unknown fields, an empty snapshot that means none.
+Encoding omits zero values, except in the fields that every etcd release writes (HardState,
+ConfState.auto_leave). Decoding accepts the output of any etcd release, which may contain explicit
+zeros, packed lists, unknown fields, or an empty snapshot instead of no snapshot.
 
-The hot parts are encoded by `wire/raftpb.py`. Invalid bytes raise `MalformedMessage`.
+For speed, the most frequent fields are encoded by `wire/raftpb.py`. Invalid bytes raise
+`MalformedMessage`.
 """
 
 from __future__ import annotations
@@ -152,7 +154,8 @@ def decode_entry(body: bytes) -> Entry:
 
 def decode_message(body: bytes) -> Message:
     """Decode a raftpb.Message from any etcd release. A message of unknown type gets the type HUP,
-    so that raft ignores it. Raises `MalformedMessage`."""
+    which raft never accepts from the network. Raises `MalformedMessage` if `body` isn't a valid
+    message."""
     pb = _parse(raft_pb2.Message, body)
     return Message(
         _MESSAGE_TYPES[pb.type],
@@ -171,7 +174,8 @@ def decode_message(body: bytes) -> Message:
 
 
 def decode_conf_change(entry: Entry) -> ConfChange | ConfChangeV2:
-    """Decode the change in a CONF_CHANGE or CONF_CHANGE_V2 entry. Raises `MalformedMessage`."""
+    """Decode the change in a CONF_CHANGE or CONF_CHANGE_V2 entry. Raises `MalformedMessage` if the
+    entry's data can't be parsed."""
     if entry.type is EntryType.CONF_CHANGE:
         pb = _parse(raft_pb2.ConfChange, entry.data)
         return ConfChange(pb.ID, ConfChangeType(pb.type), pb.node_id, pb.context)

@@ -51,7 +51,8 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
     Return None if the message would be unsafe or contain nothing new (spec/raft.md §6.6).
 
     The follower can commit the entries up to that index once it has synced them too. So this
-    function also records the index as sent, and later reads on the leader wait for it."""
+    function also records the index as sent, and later reads on the leader wait until that index is
+    applied."""
     log = raft.log
     index = log.persisted
     configuration = raft.configuration
@@ -72,7 +73,8 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
         return None
     # While a configuration change isn't applied, `voters` may be out of date. A new leader also
     # waits here until it has applied all entries of earlier terms. Otherwise the follower could
-    # sync and commit only such an entry, which may still be overwritten (see `maybe_commit`).
+    # commit an entry of an earlier term without an entry of the current term. Such an entry may
+    # still be overwritten (see `replication.maybe_commit`).
     if raft.pending_conf_index > log.applied or log.term(index) != raft.term:
         return None
     kind = MessageType.APPEND

@@ -1,12 +1,17 @@
-"""Configurations and the changes between them, as immutable values (thesis §4).
+"""Computes the cluster's configuration, its voters and learners, after a change (thesis §4).
 
-A configuration has voters and learners. A joint configuration has two sets of voters, and each
-decision needs a majority of both; `learners_next` are outgoing voters that become learners at its
-end. etcd changes one member at a time and never enters a joint configuration (spec/raft.md §10),
-but the wire format allows both.
+A change of several voters passes through a joint configuration. There, each decision needs a
+majority of both the new voters (`voters`) and the old voters (`voters_outgoing`). `learners_next`
+are old voters that become learners when the joint configuration ends. With `auto_leave`, the leader
+ends the joint configuration automatically. etcd changes one member at a time and never enters a
+joint configuration (spec/raft.md §10), but its wire format can express one.
 
-Invariants (`_checked`): no member is both voter and learner; learners_next are outgoing voters;
-only a joint configuration has `auto_leave` set; there is at least one voter.
+Invariants (`_require_valid`):
+
+- There is at least one voter.
+- No member is both a voter and a learner.
+- `learners_next` is a subset of `voters_outgoing`.
+- Only a joint configuration has `auto_leave` set.
 """
 
 from __future__ import annotations
@@ -65,7 +70,7 @@ def restore(conf_state: ConfState) -> Configuration:
         learners_next=frozenset(conf_state.learners_next),
         auto_leave=conf_state.auto_leave,
     )
-    return configuration if configuration == Configuration() else _checked(configuration)
+    return configuration if configuration == Configuration() else _require_valid(configuration)
 
 
 def change(configuration: Configuration, conf_change: ConfChangeV2) -> Configuration:
@@ -84,9 +89,13 @@ def _simple(configuration: Configuration, changes: tuple[ConfChangeSingle, ...])
     the old and the new majorities overlap (thesis §4.1)."""
     check(not configuration.is_joint, "cannot apply a simple conf change in a joint configuration")
     changed = _apply(configuration, changes)
-    moved = configuration.voters ^ changed.voters
-    check(len(moved) <= 1, "a simple conf change may add or remove one voter, not %d", len(moved))
-    return _checked(changed)
+    changed_voters = configuration.voters ^ changed.voters
+    check(
+        len(changed_voters) <= 1,
+        "a simple conf change may add or remove one voter, not %d",
+        len(changed_voters),
+    )
+    return _require_valid(changed)
 
 
 def _enter_joint(configuration: Configuration, conf_change: ConfChangeV2) -> Configuration:
@@ -94,12 +103,12 @@ def _enter_joint(configuration: Configuration, conf_change: ConfChangeV2) -> Con
     check(bool(configuration.voters), "a configuration without voters cannot become joint")
     joint = configuration._replace(voters_outgoing=configuration.voters)
     auto_leave = conf_change.transition is not ConfChangeTransition.JOINT_EXPLICIT
-    return _checked(_apply(joint, conf_change.changes)._replace(auto_leave=auto_leave))
+    return _require_valid(_apply(joint, conf_change.changes)._replace(auto_leave=auto_leave))
 
 
 def _leave_joint(configuration: Configuration) -> Configuration:
     check(configuration.is_joint, "cannot leave a configuration that is not joint")
-    return _checked(
+    return _require_valid(
         Configuration(
             voters=configuration.voters,
             learners=configuration.learners | configuration.learners_next,
@@ -126,10 +135,10 @@ def _add_voter(configuration: Configuration, node_id: int) -> Configuration:
 def _add_learner(configuration: Configuration, node_id: int) -> Configuration:
     if node_id in configuration.learners | configuration.learners_next:
         return configuration
-    without = configuration._replace(voters=configuration.voters - {node_id})
+    demoted = configuration._replace(voters=configuration.voters - {node_id})
     if node_id in configuration.voters_outgoing:
-        return without._replace(learners_next=configuration.learners_next | {node_id})
-    return without._replace(learners=configuration.learners | {node_id})
+        return demoted._replace(learners_next=configuration.learners_next | {node_id})
+    return demoted._replace(learners=configuration.learners | {node_id})
 
 
 def _remove(configuration: Configuration, node_id: int) -> Configuration:
@@ -152,7 +161,7 @@ _CHANGES: Final = {
 }
 
 
-def _checked(configuration: Configuration) -> Configuration:
+def _require_valid(configuration: Configuration) -> Configuration:
     check(bool(configuration.voters), "the configuration has no voters left")
     check(
         not configuration.learners & configuration.all_voters,

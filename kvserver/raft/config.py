@@ -36,12 +36,14 @@ class Config:
     lost_term: int = 0
     """The term in which this member discarded its log to repair itself, or 0.
 
-    The member has forgotten its vote. It must restart in a later term, or it could vote twice in
-    one term. It has also forgotten the entries that it acknowledged, which may be committed. With
-    its empty log it would vote for any candidate, and could elect a leader that lacks them. Only a
-    log that ends in a later term is certain to contain them (thesis §3.6.1). So the member votes
-    only for candidates with such a log, and campaigns only after it has applied an entry of a later
-    term (spec/raft.md §5.1)."""
+    Discarding the log has two consequences (spec/raft.md §5.1):
+
+    - The member's vote is lost. The member must restart in a term after `lost_term`, or it could
+      vote twice in one term.
+    - The entries that the member acknowledged are lost, and may be committed. Only a log that ends
+      in a term after `lost_term` is certain to contain them (thesis §3.6.1). So the member votes
+      only for candidates with such a log, and campaigns only after it has applied an entry of such
+      a term."""
 
     def __post_init__(self) -> None:
         assert self.id > 0, "a member's ID must be positive"

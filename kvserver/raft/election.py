@@ -1,4 +1,6 @@
-"""Ticks, campaigns and votes (spec/raft.md §5, thesis §3.4, §4.2.3, §9.6)."""
+"""Elects a leader: runs the election and heartbeat timers, campaigns when the election timer
+expires, and answers other members' requests for votes (spec/raft.md §5, thesis §3.4, §4.2.3,
+§9.6)."""
 
 from __future__ import annotations
 
@@ -41,11 +43,11 @@ def _tick_leader(raft: Raft) -> None:
 
 def hup(raft: Raft, is_transfer: bool = False) -> None:
     """Start an election if this member is eligible. With `is_transfer`, the leader has requested
-    the election, so the pre-vote is skipped."""
+    the election, so the pre-vote is skipped. The name comes from etcd's `MsgHup`."""
     if raft.role is Role.LEADER or not raft.is_promotable:
         return
     # With unapplied configuration changes, this member would count the votes of an old set of
-    # voters. It could win with them while the current voters elect a second leader.
+    # voters. The old voters could elect this member while the current voters elect a second leader.
     if raft.log.has_unapplied_conf_change():
         return
     if raft.config.pre_vote and not is_transfer:
@@ -115,8 +117,8 @@ def count_vote(raft: Raft, voter: int, granted: bool) -> None:
 
 def _start_term(raft: Raft) -> None:
     """Become the leader and append an empty entry. Entries of older terms can only be committed
-    together with an entry of the current term. Without the empty entry, they and all linearizable
-    reads would wait until a client writes."""
+    together with an entry of the current term. Without the empty entry, the older entries and all
+    linearizable reads would wait until a client writes."""
     raft.become_leader()
     replication.append_datas(raft, [b""], EntryType.NORMAL)
     replication.broadcast_append(raft)

@@ -131,7 +131,8 @@ def handle_heartbeat(raft: Raft, message: Message) -> None:
     _record_leader_contact(raft, message)
     commit = message.commit
     last = raft.log.last_index
-    # A member that has lost its term too can't be repaired. `commit_to` stops it.
+    # A repair needs the current term on disk. If the term is missing or the log is empty,
+    # `commit_to` below stops the member instead.
     if commit > last > 0 and raft.persisted_term == raft.term:
         raise AcknowledgedEntriesLost(
             f"raft: asked to commit {commit} but the log ends at {last}: it has lost entries"
@@ -160,7 +161,10 @@ def handle_snapshot(raft: Raft, message: Message) -> None:
 
 
 def _restore(raft: Raft, snapshot: Snapshot) -> bool:
-    """Replace the log with the leader's snapshot if needed. Return whether it was replaced."""
+    """Replace the log with the leader's snapshot if needed. Return whether the log was replaced.
+
+    Raises `InvariantViolation` if the logs have diverged, for example if a term starts at another
+    index in the snapshot than in this member's committed entries."""
     log = raft.log
     own_starts = dict(log.storage.term_starts(log.committed))
     for term, index in snapshot.term_starts:

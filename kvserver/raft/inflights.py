@@ -1,5 +1,8 @@
 """Limits the number and size of unacknowledged append messages to one follower.
 
+These messages are "in flight", and together form the window. While the window is full, the leader
+sends the follower no more entries.
+
 Each message is identified by the index of its last entry. Acknowledging an index frees that message
 and all earlier ones. Used only by the leader's `Progress` for that follower."""
 

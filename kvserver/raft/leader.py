@@ -16,15 +16,15 @@ from kvserver.raft.types import NO_ID, Entry, EntryType, Message, MessageType
 
 def propose_datas(raft: Raft, datas: Sequence[bytes]) -> None:
     """Append one normal entry for each item of `datas`, and send the entries to the followers.
-    Raises `ProposalDropped`."""
+    Raises `ProposalDropped` during a leadership transfer, or if this leader was removed."""
     _check_accepts_proposals(raft)
     replication.append_datas(raft, datas, EntryType.NORMAL)
     replication.broadcast_append(raft)
 
 
 def handle_propose(raft: Raft, message: Message) -> None:
-    """Append and send proposed entries of any type, local or forwarded. Raises
-    `ProposalDropped`."""
+    """Append and send proposed entries of any type, local or forwarded. Raises `ProposalDropped`
+    during a leadership transfer, or if this leader was removed."""
     entries = message.entries
     _check_accepts_proposals(raft)
     first = raft.log.last_index + 1
@@ -50,8 +50,9 @@ def _check_accepts_proposals(raft: Raft) -> None:
 
 
 def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
-    """Whether the configuration change in `entry` may be appended. A joint configuration accepts
-    only the change that leaves it, and other configurations reject that change.
+    """Whether the configuration change in `entry` may be appended. The empty change means "leave
+    the joint configuration". It is the only change allowed in a joint configuration, and isn't
+    allowed otherwise.
 
     No other change may be in progress. If A, B and C added D and E at once, A and B would be a
     majority of the old voters, and C, D and E a majority of the new voters. Each group could elect
@@ -101,8 +102,8 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
     elif progress.state is ProgressState.REPLICATE:
         progress.inflights.free_up_to(message.index)
     elif progress.match + 1 >= raft.log.first_index:
-        # Whether the snapshot arrived or not, replication continues from the log (spec/raft.md
-        # §6.4).
+        # The state is SNAPSHOT, but the log has all entries that the follower still lacks. So
+        # continue from the log, whether or not the snapshot has arrived (spec/raft.md §6.4).
         progress.become_replicate()
     if progress.match > raft.log.committed:
         replication.maybe_commit_and_broadcast(raft)

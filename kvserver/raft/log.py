@@ -1,14 +1,18 @@
 """The raft log, with the indexes up to which it is committed, written to disk and applied.
 
-`MemoryStorage` has all entries in one list, and the cursors are positions in it:
+`MemoryStorage` has all entries in one list, which starts after the index `offset`. These indexes,
+called cursors, record the progress:
 
     offset < ... applied <= applying <= committed <= last      (state machine)
                  persisted <= persisting <= last               (local disk)
 
-Entries after `persisted` may only be in memory. Several writes to the disk may be in progress; they
-finish in order. A truncation also shortens the writes in progress, so that a write that finishes
-late doesn't count for the entries that have replaced those it wrote. Committed entries are handed
-out for apply only up to `persisted` (spec/raft.md §2).
+`applying` and `persisting` are the last entries that were given to the caller to apply and to
+write. `applied` and `persisted` are the last entries for which the caller has finished. A committed
+entry is only applied once it is persisted (spec/raft.md §2).
+
+Several disk writes may be in progress; they finish in order. Meanwhile, a new leader may replace
+entries that are being written. The replacements must not count as persisted when the old write
+finishes, so a truncation also lowers the last index of each `PendingWrite`.
 
 Used only on the event loop."""
 
@@ -96,6 +100,7 @@ class RaftLog:
         return self.storage.term(index)
 
     def matches(self, index: int, term: int) -> bool:
+        """Whether the entry at `index` is known to have the term `term`."""
         return self.storage.term(index) == term
 
     def is_up_to_date(self, index: int, term: int) -> bool:
@@ -110,7 +115,8 @@ class RaftLog:
 
     def entries_from(self, index: int, bytes_max: int, last: int | None = None) -> list[Entry]:
         """Return the entries from `index` on whose total size fits into `bytes_max`. If the first
-        entry alone is larger than that, return only that entry."""
+        entry alone is larger than that, return only that entry. `last` is the highest index to
+        include; the default is the end of the log."""
         entries = self.storage.slice(index, self.last_index if last is None else last)
         if len(entries) < 2 or entries_bytes(entries) <= bytes_max:
             return entries
@@ -189,8 +195,9 @@ class RaftLog:
         self.pending_snapshot = snapshot
         self.is_snapshot_persisting = False
         self.last_index = self.committed = snapshot.index
-        # Neither the snapshot nor the log after it is on disk yet. The applied index stays below
-        # until the snapshot is installed, so `persisted` may go back to it.
+        # Neither the snapshot nor the log after it is on disk yet. So `persisted` goes back to the
+        # last entry that was handed out for applying. No later entry is applied until the snapshot
+        # is installed.
         self.persisted = self.persisting = min(self.persisted, self.applying)
         for write in self.pending_writes:
             write.last_index = min(write.last_index, self.persisted)
@@ -231,7 +238,8 @@ class RaftLog:
         `InvariantViolation` if `index` goes backwards or wasn't handed out for applying."""
         snapshot = self.pending_snapshot
         if snapshot is not None:
-            # The installed snapshot is the pending one, or an older one that it has replaced.
+            # `index` may belong to an older snapshot, which was being installed when the pending
+            # snapshot arrived.
             self.applying = max(self.applying, index)
             if index >= snapshot.index:
                 self.pending_snapshot = None

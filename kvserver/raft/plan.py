@@ -1,25 +1,28 @@
-"""The order in which a Ready is processed (spec/raft.md §2).
+"""Puts the work of a `Ready` into an order that is safe in a crash (spec/raft.md §2).
 
-`plan_ready` turns a Ready into steps. The member's loop starts them in the order below, and may
-crash between any two. A step with `after_persist` waits until the Ready with that number is on disk
-(`RawNode.persisted`); 0 means that it doesn't wait. Waiting steps keep their order, but a later
-step that needn't wait may run before them.
+A `Ready` lists what raft needs written, sent and applied. The order matters: for example, a member
+must not acknowledge entries before they are on its disk. `plan_ready` turns a `Ready` into steps.
+The member's loop starts the steps in the order below, and may crash between any two.
 
-    SendMessages      at once. A leader's appends leave before its own write begins.
-    SaveSnapshot      the snapshot's file, then its record in the log; synced.
-    AppendEntries     entries, then hard state; one write, synced if must_sync. When this Ready
-                      and all before it are on disk: RawNode.persisted(number). Without must_sync
-                      it may be delayed and written with the next one.
-    ApplyEntries      to the state machine, in order; conf changes go to RawNode.apply_conf_change.
-                      Then RawNode.applied(index of the last one). These entries are on disk, so
-                      this need not wait for AppendEntries, which may still be syncing.
-    NotifyReadStates  reads whose index is known; they wait until it is applied.
-    SendAfterPersist  votes, requests for votes, acknowledgements: they confirm what is on disk.
-    InstallSnapshot   the state machine starts over from the snapshot, which is on disk. Then
-                      RawNode.applied(snapshot.index).
+1. `SendMessages`: send the messages that needn't wait for the disk, such as a leader's appends.
+2. `SaveSnapshot`: write and sync the snapshot's file, and then its record in the WAL.
+3. `AppendEntries`: write the entries and then the hard state, in one write. With `must_sync`, sync
+   the write and call `RawNode.persisted(number)`. Otherwise the write may be delayed.
+4. `ApplyEntries`: apply committed entries, and call `RawNode.applied` with the last index. Pass
+   configuration changes to `RawNode.apply_conf_change`. These entries are already on disk, so this
+   step needn't wait for step 3.
+5. `NotifyReadStates`: give waiting reads their read index.
+6. `SendAfterPersist`: send the messages that depend on a disk write: votes, requests for votes and
+   acknowledgements.
+7. `InstallSnapshot`: replace the state machine with the saved snapshot, and call
+   `RawNode.applied(snapshot.index)`.
 
-Committed entries may be applied after the later steps, in slices. The exception is a conf change on
-a follower: it must take effect before SendAfterPersist acknowledges the entries after it.
+Each `Ready` has a sequence number. A step with `after_persist=n` waits until every `Ready` up to
+number n is on disk; 0 means no wait. Waiting steps keep their order, but a later step that needn't
+wait may run before them.
+
+Step 4 may be finished after the later steps, a few entries at a time. The exception is a
+configuration change on a follower, which must take effect before step 6 acknowledges later entries.
 
 Steps are tuples because they are cheap to create, and a single write needs several.
 """

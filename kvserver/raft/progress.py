@@ -1,9 +1,11 @@
-"""What the leader knows about one member, and how fast it may send to it (spec/raft.md §6.3-§6.4).
+"""Tracks how much of the leader's log one follower has, and limits how fast the leader sends more
+(spec/raft.md §6.3-§6.4).
 
-Only Progress changes `state`, `match` and `next`. Invariants: match < next; in REPLICATE everything
-below next has been sent; in SNAPSHOT nothing is sent.
+`match` is the last index that the follower has acknowledged. `next` is the index of the next entry
+to send, and is always higher than `match`. Only the methods of `Progress` change `match`, `next`
+and `state`.
 
-Used only on the event loop. Rebuilt at every role change."""
+Used only on the event loop. Every `Progress` is replaced when this member's role changes."""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ class Progress:
         self.next = next_index
         self.state = ProgressState.PROBE
         self.is_flow_paused = False
+        """Whether the leader waits for a response before it sends another append."""
         self.pending_snapshot = 0
+        """The index of the snapshot that is being sent, or 0."""
         self.probe_bytes = 0
         """The size of the entries that were sent since the PROBE state began."""
         self.recent_active = False

@@ -21,7 +21,8 @@ class VoteResult(Enum):
 
 
 def majority_index(voters: Collection[int], acknowledged: Callable[[int], int]) -> int:
-    """Return the highest index that a majority of the voters has acknowledged."""
+    """Return the highest index that a majority of the voters has acknowledged. `acknowledged` maps
+    a voter's ID to the last index that the voter has acknowledged."""
     if not voters:
         return INFINITE_INDEX
     ordered = sorted(map(acknowledged, voters))

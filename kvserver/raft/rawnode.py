@@ -1,8 +1,13 @@
-"""`RawNode`, the public interface of the raft package. Its caller is referred to as the owner.
+"""`RawNode`, the public interface of the raft package. Raft does no I/O, so the caller (the owner)
+repeats these steps:
 
-The owner calls step, tick, propose and so on. Whenever has_ready() is true, it calls ready(), runs
-the steps of plan_ready in order, and reports progress with persisted(number) and applied(index).
-ready() may be called again before earlier writes are done.
+1. Give raft its input, with `step`, `tick`, `propose` and so on.
+2. If `has_ready()` is true, call `ready()`. The resulting `Ready` lists what to write, send and
+   apply.
+3. Do that work in the order that `plan.plan_ready` returns.
+4. Report finished work with `persisted(number)` and `applied(index)`.
+
+`ready()` may be called again before earlier writes are done.
 
 The invariants of invariants.py are checked on every Ready, also in production.
 
@@ -186,7 +191,8 @@ class RawNode:
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
         """Propose a configuration change. If an earlier change is still pending, the leader appends
-        an empty entry instead of the new change. Raises `ProposalDropped`."""
+        an empty entry instead of the new change. Raises `ProposalDropped` if no leader is known, or
+        if this leader is transferring its leadership or was removed."""
         kind = codec.conf_change_entry_type(change)
         entry = Entry(0, 0, kind, codec.encode_conf_change(change))
         raft = self._raft
@@ -208,17 +214,18 @@ class RawNode:
         (spec/raft.md §7)."""
         raft = self._raft
         entry = Entry(0, 0, EntryType.NORMAL, context)
-        # Send this member's term in `log_term`, which etcd ignores, because etcd requires the field
-        # `term` to be 0.
+        # The leader can answer sooner if it knows this member's term (`replication.request_read`).
+        # etcd requires `term` to be 0 here, so the term goes into `log_term`, which etcd ignores.
         kind = MessageType.READ_INDEX
         step(raft, Message(kind, from_=raft.id, log_term=raft.term, entries=(entry,)))
 
     def is_read_index_applied(self) -> bool:
         """Whether a linearizable read may be served right now, without calling `read_index`.
 
-        A sole voter needs no confirmation, but it must have applied all committed entries. These
-        may include a learner's promotion. The promoted member may then already have shown those
-        entries to a client, and a read here would return older data (spec/raft.md §7)."""
+        This is only possible if this member is the only voter, and has applied all committed
+        entries. An unapplied entry could be a learner's promotion. The promoted member might then
+        already have returned newer data to a client than this member has applied (spec/raft.md
+        §7)."""
         raft = self._raft
         return (
             raft.tracker.sole_voter == raft.id

@@ -30,6 +30,8 @@ class PendingRead:
 
 
 class ReadOnly:
+    """The leader's reads that haven't got their read index yet. The name is etcd's."""
+
     __slots__ = ("_echoed", "_pending", "postponed", "requested")
 
     def __init__(self) -> None:
@@ -39,9 +41,11 @@ class ReadOnly:
         """The (member ID, context) of each read that waits for the first commit of the term."""
         self._pending: deque[PendingRead] = deque()
         self._echoed: dict[int, int] = {}
+        """The highest sequence number that each member has echoed, by member ID."""
 
     def add(self, from_: int, context: bytes, commit: int) -> None:
-        """Queue a read, whose read index is `commit` once a majority confirms the leader."""
+        """Queue a read of member `from_`. `context` identifies the request for that member.
+        `commit` becomes the read index once a majority confirms the leader."""
         self.requested += 1
         self._pending.append(PendingRead(self.requested, from_, context, commit))
 

@@ -14,8 +14,9 @@ def apply_conf_change(raft: Raft, change: ConfChangeV2) -> None:
         return
     local = raft.tracker.progress.get(raft.id)
     if local is None or local.is_learner:
-        # A removed leader continues until it is stopped. It doesn't count its own vote and takes no
-        # proposals, but the others must learn of the commit (spec/raft.md S20).
+        # A removed leader continues until it is stopped. It no longer counts towards a majority and
+        # accepts no proposals. It still sends messages, because the followers must learn that the
+        # removal is committed (spec/raft.md S20).
         _cancel_transfer_to_non_voter(raft)
         return
     # With one voter fewer, an entry or a read may now have a majority.
@@ -44,7 +45,7 @@ def maybe_leave_joint(raft: Raft) -> bool:
         or raft.id not in raft.tracker.progress
     ):
         return False
-    # An empty ConfChangeV2 is one without changes, which means to leave.
+    # An empty ConfChangeV2 means "leave the joint configuration".
     replication.append_datas(raft, [b""], EntryType.CONF_CHANGE_V2)
     raft.pending_conf_index = raft.log.last_index
     replication.broadcast_append(raft)

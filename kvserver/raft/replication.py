@@ -1,5 +1,5 @@
-"""Sends a leader's entries and heartbeats to the followers, and decides when entries are committed
-(spec/raft.md §6, thesis §3.5-§3.6)."""
+"""Sends a leader's entries and heartbeats to the followers, decides when entries are committed, and
+answers read index requests (spec/raft.md §6, thesis §3.5-§3.6)."""
 
 from __future__ import annotations
 
@@ -187,8 +187,9 @@ def broadcast_heartbeat(raft: Raft) -> None:
 
 
 def request_read(raft: Raft, from_: int, context: bytes, sender_term: int = 0) -> None:
-    """Start a read index request on the leader. `sender_term` is the term of member `from_` after
-    its read began, or 0 if unknown.
+    """Start a read index request of member `from_` on the leader. `context` identifies the request,
+    and is returned with the response. `sender_term` is the term that member `from_` had after its
+    read began, or 0 if unknown.
 
     The request waits for the first commit of the term. Then a majority must confirm the leadership,
     normally by answering heartbeats. Otherwise a leader that was replaced without noticing would
@@ -220,6 +221,7 @@ def _is_majority(raft: Raft, member: int) -> bool:
 
 
 def release_postponed_reads(raft: Raft) -> None:
+    """Start the read index requests that waited for the leader's first commit of the term."""
     postponed = raft.read_only.postponed
     raft.read_only.postponed = []
     for from_, context in postponed:

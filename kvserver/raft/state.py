@@ -1,8 +1,8 @@
 """The mutable state of one raft member and the transitions between its roles.
 
-`Raft` has the state and the operations that all roles need. The rules are functions over it, in one
-module per role. Messages are collected in lists until `RawNode.ready` takes them. Invariants: see
-invariants.py.
+`Raft` has the state and the operations that all roles need. The rules of each role are functions in
+follower.py, candidate.py and leader.py, which take a `Raft` as their first argument. Outgoing
+messages are collected in lists until `RawNode.ready` takes them.
 
 Used only on the event loop."""
 
@@ -75,6 +75,7 @@ class Raft:
         """The election timeout in ticks, randomized at every change of role or term
         (spec/raft.md §1)."""
         self.transferee = NO_ID
+        """The member to which this leader is transferring the leadership, or `NO_ID`."""
         self.pending_conf_index = 0
         """Index of the last conf change that may be unapplied (leader only)."""
         self.early_commit_index = 0
@@ -115,10 +116,12 @@ class Raft:
 
     @property
     def is_repairing(self) -> bool:
-        """Whether this member has discarded its log, and has applied no entry of a later term yet.
+        """Whether this member has discarded a damaged log, and has applied no entry of a later term
+        yet (see `Config.lost_term`).
 
-        Until then it replays old configurations, and must not campaign. If it was once the only
-        voter, it would elect itself while the cluster has another leader (spec/raft.md §5.1)."""
+        Such a member receives the log again, including old configurations, and must not campaign.
+        If it is the only voter of an old configuration, it would elect itself while the cluster has
+        another leader (spec/raft.md §5.1)."""
         log = self.log
         applied_term = log.term(max(log.applied, log.storage.offset)) or 0
         return self.may_lack_lost_entries(applied_term)

@@ -56,7 +56,8 @@ def _handle_other_term(raft: Raft, message: Message) -> bool:
     is_vote = kind in (MessageType.VOTE, MessageType.PRE_VOTE)
     if is_vote and raft.is_in_lease and message.context != CAMPAIGN_TRANSFER:
         return False
-    # These two messages contain the next term, which only starts with the real election.
+    # A pre-vote request and a granted pre-vote contain the next term. That term only starts with
+    # the real election, so this member doesn't adopt it.
     is_granted_pre_vote = kind is MessageType.PRE_VOTE_RESPONSE and not message.reject
     keeps_term = kind is MessageType.PRE_VOTE or is_granted_pre_vote
     if not keeps_term:
@@ -70,8 +71,9 @@ def _respond_to_stale(raft: Raft, message: Message) -> None:
     if not (raft.config.check_quorum or raft.config.pre_vote):
         return
     if message.type in (MessageType.HEARTBEAT, MessageType.APPEND):
-        # Make the stale leader step down. Otherwise this member could never rejoin: it ignores the
-        # leader's appends, and the leader ignores its vote requests (spec/raft.md §3).
+        # Make the stale leader step down. Otherwise this member could never rejoin: this member
+        # ignores the leader's appends, and the leader ignores this member's vote requests
+        # (spec/raft.md §3).
         raft.send(Message(MessageType.APPEND_RESPONSE, to=message.from_, term=raft.term))
     elif message.type is MessageType.PRE_VOTE:
         raft.send(

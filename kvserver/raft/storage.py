@@ -111,8 +111,9 @@ class MemoryStorage:
         del self.entries[index - self.offset - 1 :]
 
     def create_snapshot(self, index: int, conf_state: ConfState, data: bytes = b"") -> Snapshot:
-        """Store a raft snapshot at `index`, for followers that need compacted entries. When it is
-        sent, the transport replaces it with the current state (spec/raft.md §6.4).
+        """Store a raft snapshot at `index`, for followers that need compacted entries. Such a
+        follower is sent the current state of the database, not the state at `index` (spec/raft.md
+        §6.4).
 
         The entry at `index` must have been applied. Must not be called while a snapshot from the
         leader waits to be installed."""

@@ -1,4 +1,5 @@
-"""Tracks the configuration, the progress of each member and the votes of a campaign.
+"""Tracks what raft needs to find majorities: which members vote (the configuration), how much of
+the leader's log each member has (its `Progress`), and the votes of the current campaign.
 
 Used only on the event loop."""
 
@@ -24,8 +25,9 @@ class ProgressTracker:
     def adopt(self, configuration: Configuration, last_index: int) -> None:
         """Change to another configuration: remove members that have left, and add new ones.
 
-        The first append to a new member contains the last entry. A new member counts as active, so
-        that it can get a snapshot and the leader doesn't step down (spec/raft.md §6.3).
+        `last_index` is the end of this member's log, where replication to a new member starts. A
+        new member counts as recently active. Otherwise it couldn't get a snapshot, and the leader
+        might step down for lack of an active majority (spec/raft.md §6.3).
         """
         self.configuration = configuration
         members = configuration.members

@@ -4,7 +4,8 @@ Nothing here changes after construction. Entry and Message are tuples because a 
 very many of them: a tuple costs 0.13 us, and a frozen dataclass 0.53 us.
 Read their fields by name: mypyc compiles `entry.data` to the same code as `entry[3]`.
 
-Field meanings by message type: spec/raft.md §4. Numbers: spec/raft-wire.md §1.
+spec/raft.md §4 explains the fields of each message type. The numbers in the enums are part of the
+wire format (spec/raft-wire.md §1).
 """
 
 from __future__ import annotations
@@ -131,7 +132,8 @@ class Snapshot:
     conf_state: ConfState
     data: bytes = b""
     term_starts: tuple[tuple[int, int], ...] = ()
-    """The latest terms, each with the index of its first entry. etcd's snapshots have none."""
+    """The latest terms, each with the index of its first entry. A follower compares them with its
+    log, to detect that the logs have diverged. Empty in etcd's snapshots."""
 
 
 class Message(NamedTuple):
