@@ -1,12 +1,19 @@
 """Encodes and decodes the two kinds of streams between members (spec/peer.md §3).
 
-A `message` stream is a sequence of marshalled messages, each preceded by its length. A frame of a
-`msgapp` stream starts with a type byte. It is followed by nothing (link heartbeat), by entries that
-continue the previous frame, or by a complete APPEND. Integers are 8 bytes, big-endian.
+A stream is a long-lived HTTP response that carries raft messages, one in each frame.
 
-Both sides of a msgapp stream track its term and index. They start at 0 for each connection, so the
-first frame is always a complete message. Lengths are checked before memory is allocated. Link
-heartbeats are not passed to the caller.
+In a `message` stream, a frame is a length followed by an encoded message.
+
+A `msgapp` stream carries only APPEND messages. Each frame starts with a type byte:
+
+- `APPEND`: a length and a complete message follow.
+- `ENTRIES`: only entries and the commit index follow. The entries continue those of the previous
+  frame, so both sides remember the last term and index. The first message on a connection is always
+  an `APPEND` frame.
+- `HEARTBEAT`: nothing follows.
+
+Both streams have link heartbeats, which only keep an idle connection alive and aren't passed to the
+caller. Integers are 8 bytes, big-endian. Lengths are checked before memory is allocated.
 """
 
 from __future__ import annotations
@@ -132,7 +139,8 @@ class MessageReader:
         self._partial: PartialFrame | None = None
 
     def feed(self, data: bytes) -> list[Message]:
-        """Add received bytes, and return the completed messages. Raises `MalformedMessage`."""
+        """Add received bytes, and return the completed messages. Raises `MalformedMessage` if a
+        frame is invalid or too long."""
         if self._partial is not None:
             data = self._partial.add(data)
             if not data:
@@ -166,7 +174,8 @@ class AppendReader:
         self._index = 0
 
     def feed(self, data: bytes) -> list[Message]:
-        """Add received bytes, and return the completed messages. Raises `MalformedMessage`."""
+        """Add received bytes, and return the completed messages. Raises `MalformedMessage` if a
+        frame is invalid or too long."""
         if self._partial is not None:
             data = self._partial.add(data)
             if not data:

@@ -1,5 +1,5 @@
-"""Measures the round-trip time to other members and the difference of the clocks (spec/cluster.md
-§5). Used only on the event loop."""
+"""Measures the round-trip time to each other member, and the clock drift: how far that member's
+clock is ahead of the local clock (spec/cluster.md §5). Used only on the event loop."""
 
 from __future__ import annotations
 

@@ -1,5 +1,12 @@
-"""The HTTP/1.1 client for requests to other members. Short requests reuse connections; streams and
-uploads have separate ones. Used only on the event loop."""
+"""The HTTP/1.1 client for requests to other members.
+
+It is used in three ways:
+
+- `request` sends a short request. The connection is then kept idle, for the next request.
+- `open` returns a new connection, for a long-lived stream of raft messages.
+- `upload` sends a large body, such as a database, on a new connection.
+
+As in Go, to "dial" means to open a connection. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -188,7 +195,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def write_chunk(self, chunk: bytes, stall_seconds: float) -> None:
         """Write a chunk of a request's body, and wait while the write buffer is full. An empty
-        chunk ends the body. Raises `PeerUnreachable`, or `TimeoutError` after `stall_seconds`."""
+        chunk ends the body. Raises `PeerUnreachable` if the connection has ended, and
+        `TimeoutError` if the buffer stays full for `stall_seconds`."""
         self.send(b"%x\r\n%b\r\n" % (len(chunk), chunk))
         if self._is_paused:
             self._drained = self._loop.create_future()
@@ -222,7 +230,8 @@ class HttpClient:
         self._is_stopped = False
 
     async def open(self, url: str, on_head: HeadHandler | None = None) -> HttpConnection:
-        """Open a connection to the member at `url`. Raises `PeerUnreachable`."""
+        """Open a connection to the member at `url`. Raises `PeerUnreachable` if the URL is invalid,
+        or if connecting or the TLS handshake fails."""
         parts = _parse_url(url)
 
         def new_connection() -> HttpConnection:
@@ -261,11 +270,11 @@ class HttpClient:
         async with asyncio.timeout(self.dial_seconds_max):
             addresses = await self._resolve(host)
         preferred = self._last_addresses.get(host)
-        *others, last = sorted(addresses, key=lambda address: address != preferred)
-        for address in others:
+        *first_addresses, last_address = sorted(addresses, key=lambda address: address != preferred)
+        for address in first_addresses:
             with suppress(OSError):
                 return await connect(address)
-        return await connect(last)
+        return await connect(last_address)
 
     async def _resolve(self, host: str) -> list[str]:
         return await self._resolver.addresses_of(host)
@@ -325,12 +334,13 @@ class HttpClient:
         is_repeatable: bool = True,
         may_be_slow: bool = False,
     ) -> PeerResponse:
-        """Send a request with a short body, and return the response. Raises `PeerUnreachable`.
+        """Send a request with a short body, and return the response, whatever its status. Raises
+        `PeerUnreachable` if the connection fails or the request times out.
 
         `timeout_seconds` limits the wait for the response, once there is a connection.
 
-        `is_repeatable` allows sending the request twice. The peer may close an idle connection just
-        as it is reused, and then it is unknown whether the request was processed.
+        With `is_repeatable`, the request is sent again if a reused connection fails. The peer may
+        then process the request twice.
 
         With `may_be_slow`, the request waits for a connection in a separate queue, so that it
         doesn't delay other requests.
@@ -456,7 +466,10 @@ class HttpClient:
         stall_seconds: float = SNAPSHOT_STALL_SECONDS,
     ) -> PeerResponse:
         """Send `chunks` as the body of a POST request, and return the response. The chunks must not
-        be empty, because an empty chunk ends the body. Raises `PeerUnreachable`."""
+        be empty, because an empty chunk ends the body.
+
+        Raises `PeerUnreachable` if the connection fails, if sending stalls for `stall_seconds`, or
+        if no response arrives within `response_seconds` after the last chunk."""
         head = request_head(url, "POST", path, {**headers, "Transfer-Encoding": "chunked"})
         connection = await self.open(url)
         try:

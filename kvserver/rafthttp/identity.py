@@ -55,7 +55,7 @@ class Identity(NamedTuple):
 
     def check(self, headers: Mapping[str, str]) -> None:
         """Check the version and the cluster ID of a request (spec/peer.md §2). Raises
-        `PeerRequestRejected`."""
+        `PeerRequestRejected` if the sender is incompatible or belongs to another cluster."""
         peer_version = minor_version(headers.get("x-server-version", VERSION_WITHOUT_HEADER))
         peer_version_min = minor_version(
             headers.get("x-min-cluster-version", VERSION_WITHOUT_HEADER)

@@ -1,5 +1,8 @@
-"""Requests the member list from an existing cluster before a new member joins it (spec/cluster.md
-§2). Blocks; used once, at the first start with an empty data directory."""
+"""Lets a new member join an existing cluster (spec/cluster.md §2).
+
+At its first start, the member has no data, and knows neither its own ID nor the cluster's ID. It
+requests the member list from a peer, finds itself there by its peer URLs, and checks that the
+cluster's version is compatible. The requests block."""
 
 from __future__ import annotations
 
@@ -40,8 +43,8 @@ class JoinedCluster(NamedTuple):
 def fetch_members(
     url: str, timeout_seconds: float, tls: ClientTls | None
 ) -> tuple[int, tuple[Member, ...]]:
-    """Request the cluster ID and the member list from the member at `url`. Raises
-    `PeerUnreachable`."""
+    """Request the cluster ID and the member list from the member at `url`. Raises `PeerUnreachable`
+    if the request fails or the response isn't a member list."""
     cluster = members_of(fetch(url, "/members", timeout_seconds, tls))
     if cluster is None:
         raise PeerUnreachable(
@@ -129,16 +132,16 @@ def _fetch_members_with_retries(
     raise FatalError(f"{FETCH_FAILED} ({'; '.join(reasons.values())})")
 
 
-def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
+def _check_versions(other_members: Sequence[Member], tls: ClientTls | None) -> None:
     """Raise `FatalError` if no member reports a cluster version, or if one reports a version that
     this release can't join."""
-    reported = [_cluster_version(body) for body in _first_responses(others, "/version", tls)]
+    reported = [_cluster_version(body) for body in _first_responses(other_members, "/version", tls)]
     versions = {version for version in reported if version is not None}
     lowest = CLUSTER_VERSION_MIN
     highest = OWN_MINOR
     # Ask about a downgrade only if the result matters. The request needs a quorum, which the
     # cluster may lack until this member has joined.
-    if versions != {OWN_MINOR} and _is_downgrading(others, tls):
+    if versions != {OWN_MINOR} and _is_downgrading(other_members, tls):
         own_major, own_minor = OWN_MINOR
         lowest = highest = (own_major, own_minor + 1)
     if not versions or min(versions) < lowest or max(versions) > highest:
@@ -149,9 +152,9 @@ def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
         )
 
 
-def _is_downgrading(others: Sequence[Member], tls: ClientTls | None) -> bool:
+def _is_downgrading(other_members: Sequence[Member], tls: ClientTls | None) -> bool:
     """Whether the first member that responds reports a downgrade in progress."""
-    body = next(_first_responses(others, "/downgrade/enabled", tls), b"")
+    body = next(_first_responses(other_members, "/downgrade/enabled", tls), b"")
     return body.strip() == b"true"
 
 

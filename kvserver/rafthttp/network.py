@@ -1,8 +1,9 @@
-"""The connections to all other members.
+"""Routes raft's messages to and from all other members.
 
-The connections follow the membership: `reconcile` is called after every applied conf change.
-Messages to unknown members are dropped silently, except snapshots: the result of each must be
-reported to raft. Nothing here blocks raft or calls it from within `send`.
+After every applied configuration change, `reconcile` connects to new members and disconnects from
+removed members. A message to an unknown member is dropped. If that message is a snapshot, a failure
+is reported to raft, because raft waits for the result of every snapshot. Nothing here blocks raft
+or calls it from within `send`.
 
 A *remote* (spec/peer.md §3.4) is a sender that the membership doesn't contain yet, because this
 member lags behind. Messages to a remote are sent by POST, to the URLs in its request's headers.
@@ -157,7 +158,9 @@ class PeerNetwork:
     # -- receiving
 
     def peer_for_stream(self, peer_id: int, urls: str) -> Peer:
-        """Return the peer that is requesting a stream. Raises `PeerRequestRejected`."""
+        """Return the peer that is requesting a stream. Raises `PeerRequestRejected` if the sender
+        was removed or is unknown. For an unknown sender, its comma-separated peer `urls` are
+        remembered (`add_remote`)."""
         if self._membership.is_removed(peer_id):
             raise PeerRequestRejected(410, "removed member")
         peer = self._peers.get(peer_id)

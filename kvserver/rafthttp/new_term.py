@@ -1,5 +1,8 @@
-"""Makes the other members start a new raft term. A member needs that before it discards its log
-(spec/raft.md §5.1). The requests work with etcd members too."""
+"""Makes the other members start a new raft term.
+
+A member that discards its damaged log also loses its vote and the entries that it acknowledged. It
+can only rejoin safely in a later term (spec/raft.md §5.1). The requests work with etcd members
+too."""
 
 from __future__ import annotations
 
@@ -40,7 +43,8 @@ async def end_term(
 
 async def has_quorum(client: HttpClient, url: str) -> bool:
     """Whether the member at `url` can serve a linearizable read. Such a read proves that a quorum
-    has committed an entry in the member's current term. Raises `PeerUnreachable`."""
+    has committed an entry in the member's current term. Raises `PeerUnreachable` if the member
+    doesn't respond."""
     return (await client.request(url, "GET", LINEARIZABLE_READ_PATH)).status == 200
 
 

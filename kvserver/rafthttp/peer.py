@@ -1,5 +1,12 @@
-"""The connections to one other member, and whether it is active (spec/peer.md §3.5, §6). Used only
-on the event loop."""
+"""Exchanges raft messages with one other member, the peer (spec/peer.md §3.5, §6).
+
+Messages are sent on streams: long-lived HTTP responses, which the receiving member requests. Each
+direction has a `msgapp` stream for appends, and a `message` stream for all other messages. Without
+a stream, each message is sent as a POST request (`Pipeline`).
+
+The peer becomes "active" when a stream or a request succeeds, and inactive after a failure.
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -129,8 +136,8 @@ class Peer:
                 self.stats.sent_failures += 1
 
     def attach_stream(self, kind: str) -> PeerStreamWriter:
-        """Start an outgoing stream that the peer has requested. Close any older one of that
-        kind."""
+        """Start an outgoing stream that the peer has requested. `kind` is "message" or "msgapp". An
+        older stream of the same kind is closed."""
         previous = self._streams.pop(kind, None)
         if previous is not None:
             previous.close()

@@ -35,8 +35,8 @@ class PeerUrls:
     def attempt(self) -> Iterator[str]:
         """Yield the current URL, and switch to the next URL if the block raises `KeydeckError`.
 
-        Concurrent attempts that fail at the same URL switch only once. Otherwise the two streams
-        would skip every second URL."""
+        Concurrent attempts that fail at the same URL switch only once. A member opens two streams
+        to each peer. If both failures counted, every second URL would be skipped."""
         position = self._position
         try:
             yield self.current()
@@ -53,8 +53,8 @@ class PeerUrls:
 
 def is_peer_url(url: str) -> bool:
     """Whether a URL consists of only a scheme, a host and a port (spec/cluster.md §3.1). This is
-    stricter than Python's parser, because etcd members stop at a URL that Go's parser rejects, such
-    as one that ends in `/`."""
+    stricter than Python's parser, because an etcd member exits if Go's parser rejects a peer URL,
+    such as a URL that ends in `/`."""
     match = PEER_URL.fullmatch(url)
     if match is None:
         return False

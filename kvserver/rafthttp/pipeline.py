@@ -1,5 +1,7 @@
-"""Sends single messages by POST while the other member has no stream open (spec/peer.md §4.1). Used
-only on the event loop."""
+"""Sends raft messages as separate POST requests, which etcd calls the pipeline (spec/peer.md §4.1).
+
+Normally, messages are sent on a stream: a long-lived connection that the other member opens. The
+pipeline is the fallback while there is no stream. Used only on the event loop."""
 
 from __future__ import annotations
 

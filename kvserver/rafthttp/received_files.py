@@ -1,8 +1,13 @@
 """The temporary files for a database received from the leader (spec/peer.md §4.2).
 
-`ReceivedBackend` is the new LMDB file. If the leader is etcd, its bbolt image is first stored in a
-`SpooledImage`. The image shrinks while the backend grows, so together they need about the space of
-one database. After a crash, the next start removes both by their prefix `tmp` (storage/datadir.py).
+A member that lags too far behind gets the leader's whole database, and stores it in these files:
+
+- `ReceivedBackend` is the new LMDB file.
+- `SpooledImage` is only needed if the leader is etcd. It holds etcd's bbolt file (the image) until
+  the rows are copied to LMDB. Copied parts are freed, so both files together need about the space
+  of one database.
+
+Both names start with `tmp`. After a crash, the next start removes such files (storage/datadir.py).
 
 The constructors and `SpooledImage.read` run on the event loop. All other methods run in the thread
 of `SnapshotReceiver`."""
@@ -86,8 +91,8 @@ class ReceivedBackend:
         return self._backend
 
     def rename(self) -> None:
-        """Rename the LMDB file built from the leader's database to its final name. The file must be
-        complete and closed. Call this before passing the snapshot to raft."""
+        """Close the file, which must be complete, and give it its final name `<index>.snap.db`.
+        Call this before passing the snapshot to raft."""
         self._close()
         self._remove(self._temporary + LOCK)
         # Replace atomically: a file for the same index may be waiting to be installed.

@@ -1,6 +1,7 @@
 """The format in which Keydeck members send each other a database (spec/peer.md §4.3).
 
-The receiver can store each frame as it arrives, which etcd's bbolt image doesn't allow.
+The database is sent as frames, each with some rows (keys and values) of one table. The receiver can
+store each frame as it arrives, which etcd's bbolt image doesn't allow.
 
     frame = size of the body (4 bytes) | CRC-32C of the body (4) | body
     body  = size of the table's name (1) | number of rows (2) | name | sizes | keys and values
@@ -38,7 +39,8 @@ def encode_frame(table: bytes, rows: list[Pair]) -> list[bytes]:
 
 
 def body_size(head: bytes) -> int:
-    """Return the number of bytes that follow a frame's head. Raises `KeydeckError`."""
+    """Return the number of bytes that follow a frame's head. Raises `KeydeckError` if the frame is
+    too large."""
     size: int = FRAME_HEAD.unpack(head)[0]
     if size > IMAGE_PAGE_RUN_BYTES_MAX:
         raise KeydeckError(
@@ -49,7 +51,8 @@ def body_size(head: bytes) -> int:
 
 
 def decode_frame(head: bytes, body: bytes) -> tuple[bytes, list[Pair]]:
-    """Return the name of a frame's table, and its rows. Raises `KeydeckError`."""
+    """Return the name of a frame's table, and its rows. Raises `KeydeckError` if the frame is
+    corrupt."""
     _, checksum = FRAME_HEAD.unpack(head)
     if google_crc32c.value(body) != checksum:
         raise KeydeckError("the received snapshot is corrupt: a frame has a wrong checksum")

@@ -1,6 +1,11 @@
-"""Refuses a start that would split or replace a cluster that the peers are running
-(spec/cluster.md §2.1, §2.4). A peer that doesn't respond never prevents a start. The functions
-block until the peers have responded or timed out."""
+"""Refuses to create a new cluster while the other members are still running the old cluster
+(spec/cluster.md §2.1, §2.4). There are two cases:
+
+- The member has no data, for example after losing its disk (`refuse_if_bootstrapped`).
+- The member is started with --force-new-cluster (`refuse_if_quorum`).
+
+Both checks ask the peers at startup. A peer that doesn't respond never prevents a start. The
+functions block until the peers have responded or timed out."""
 
 from __future__ import annotations
 
@@ -46,7 +51,7 @@ def refuse_if_bootstrapped(
                 f"but {peer.url} belongs to the cluster {format_id(peer.cluster_id)}. To join the "
                 f"existing cluster, add this member with {JOIN_ADVICE}. To create a new cluster, "
                 "stop that peer, and give all members empty data directories and the same "
-                "--initial-cluster and token"
+                "--initial-cluster and --initial-cluster-token"
             )
         started = {member.id for member in peer.members if member.client_urls}
         if member_id in started:  # this member ran before, and has lost its vote and its log
@@ -69,10 +74,10 @@ def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: Client
     """Check that --force-new-cluster is needed. Raises `FatalError` if the cluster has a quorum, or
     would have a quorum if this member started without the flag.
 
-    The peers in `record` are contacted. So are `more_urls`, in case the peers' URLs have
-    changed."""
-    others = [member for member in record.peers if member.id != record.member_id]
-    urls = [url for member in others for url in member.peer_urls]
+    `record` has the IDs and peers that are stored in the data directory. The check contacts those
+    peers, and also `more_urls` in case the stored URLs are out of date."""
+    other_members = [member for member in record.peers if member.id != record.member_id]
+    urls = [url for member in other_members for url in member.peer_urls]
     if not urls:
         return
     responses = _fetch_clusters([*urls, *more_urls], QUORUM_CHECK_SECONDS_MAX, tls)
@@ -84,9 +89,10 @@ def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: Client
     if is_majority or any(_serves_linearizable_read(url, tls) for url in running):
         raise FatalError(
             "--force-new-cluster is refused, because enough members for a quorum are running "
-            f"({', '.join(sorted(running))}). It would remove them, and could lose writes. Nothing "
-            "was changed. Start without this flag; also look for ETCD_FORCE_NEW_CLUSTER and in the "
-            "configuration file. To continue with only this member's data, stop the others first"
+            f"({', '.join(sorted(running))}). The flag would remove those members, and could lose "
+            "writes. Nothing was changed. Start without this flag; it may also be set by "
+            "ETCD_FORCE_NEW_CLUSTER or in the configuration file. To continue with only this "
+            "member's data, stop the other members first"
         )
 
 
@@ -94,9 +100,11 @@ def _is_majority(members: Iterable[Member], running_urls: set[str], own_id: int)
     """Whether this member and the voters at `running_urls` form a majority. Return False if no
     other voter is running."""
     voters = {member.id: member.peer_urls for member in members if not member.is_learner}
-    others = {voter_id for voter_id, urls in voters.items() if running_urls.intersection(urls)}
-    available = (others | {own_id}).intersection(voters)
-    return bool(others) and len(available) > len(voters) // 2
+    running_voters = {
+        voter_id for voter_id, urls in voters.items() if running_urls.intersection(urls)
+    }
+    available = (running_voters | {own_id}).intersection(voters)
+    return bool(running_voters) and len(available) > len(voters) // 2
 
 
 def _serves_linearizable_read(url: str, tls: ClientTls | None) -> bool:

@@ -1,4 +1,9 @@
-"""The /raft endpoints of the peer port (spec/peer.md §2, §4)."""
+"""Serves the /raft endpoints, which other members call on the peer port (spec/peer.md §2, §4).
+
+- `/raft/stream/...` opens a stream, on which this member sends raft messages to the caller.
+- `/raft` receives a single raft message.
+- `/raft/snapshot` and `/raft/snapshot/rows` receive the leader's database.
+- `/raft/probing` returns this member's time, for health checks."""
 
 from __future__ import annotations
 

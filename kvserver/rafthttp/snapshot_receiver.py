@@ -1,13 +1,14 @@
 """Receives a database from the leader, stores it as a backend file and passes the snapshot to raft
 (spec/peer.md §4.2, §4.3).
 
-The rows of a Keydeck leader are stored as they arrive. etcd's image is first written to a temporary
-file, and its rows are read from there. Either way the result is `<index>.snap.db`: a complete LMDB
-file whose applied index is the snapshot's.
+The leader sends its whole database if this member lags too far behind. The steps are:
 
-When the file is complete, the leader's SNAPSHOT message is passed to raft. Once the WAL has
-recorded the snapshot, `SnapshotInstaller` switches to the new file. The key index is built during
-the transfer, so that switch is fast.
+1. Read the database's rows. A Keydeck leader sends the rows directly. etcd sends an image (a bbolt
+   file), which is first written to a temporary file.
+2. Write the rows to `<index>.snap.db`, an LMDB file whose applied index is the snapshot's index.
+   Build the in-memory key index at the same time, so that step 4 is fast.
+3. Pass the leader's SNAPSHOT message to raft.
+4. Once the WAL has recorded the snapshot, `SnapshotInstaller` switches to the new file.
 
 A crash leaves either a `tmp*` file, which the next start removes, or a complete `.snap.db`. The
 next start uses the complete file if the WAL has a record of its snapshot.
@@ -155,8 +156,9 @@ class SnapshotReceiver:
         limits: TransferLimits = TransferLimits(),
         thread: Executor | None = None,
     ) -> None:
-        """`directory` is where received databases are stored. `thread` runs the file operations,
-        and must be an executor with one thread. The simulator passes its own `thread` and
+        """`directory` is where received databases are stored. `index` keeps the key index of a
+        received database until the database is installed. `thread` runs the file operations, and
+        must be an executor with one thread. The simulator passes its own `thread` and
         `open_backend`."""
         self._loop = scheduler.loop
         self._queue = scheduler.maintenance
@@ -350,7 +352,8 @@ class SnapshotReceiver:
 
 
 def _announced_bytes(request: HttpRequest) -> int:
-    """Return the size of the sender's database. Raises `PeerRequestRejected`."""
+    """Return the size of the sender's database. Raises `PeerRequestRejected` if the header with the
+    size is missing or invalid."""
     size = request.headers.get(SIZE_HEADER, "")
     if not re.fullmatch("[0-9]{1,13}", size):
         raise PeerRequestRejected(400, f"invalid {SIZE_HEADER}; expected a number of bytes")

@@ -1,16 +1,21 @@
 """Sends the whole database to a member that lags too far behind (spec/peer.md §4.2).
 
-Raft's SNAPSHOT message only triggers a transfer. The sender replaces the message's snapshot with
-the state at the last applied entry, because a joining member ignores a snapshot that doesn't list
-that member. The result of each transfer is reported to raft exactly once. The log isn't compacted
-during a transfer, or shortly after it.
+Raft requests a transfer with a SNAPSHOT message. The snapshot in that message may be too old to
+list a new member, which would then ignore it. So the sender always sends the state at the last
+applied entry. It reports the result of each transfer to raft exactly once.
 
-A Keydeck member gets the rows as they are read (row_frames.py). etcd gets a bbolt image. The first
-pages of an image depend on all later pages, so the image is built twice: once to compute its first
-pages, and once to send it. Neither format needs a temporary file.
+There are two formats, and neither needs a temporary file:
 
-As in etcd, the database can't reuse freed pages during a transfer, so it grows. The transfer is
-aborted if the disk fills up.
+- A Keydeck member gets the database's rows as they are read (row_frames.py).
+- etcd gets an image: the bytes of a bbolt file. The first pages of an image depend on all later
+  pages, so the image is built twice: once to compute its first pages, and once to send it.
+
+A transfer affects the sending member in two ways:
+
+- The raft log isn't compacted during the transfer or shortly after it, because the receiver needs
+  the entries after the snapshot.
+- As in etcd, the database can't reuse freed pages, so it grows. The transfer is aborted if the disk
+  fills up.
 
 Used only on the event loop."""
 
@@ -59,7 +64,7 @@ disk was nearly full when the transfer began."""
 
 
 class AppliedState(Protocol):
-    """The state of the member as of the last applied entry (`member.storage.MemberStorage`)."""
+    """The state of the member as of the last applied entry (`MemberStorage`)."""
 
     def applied_state(self) -> tuple[Snapshot, ClosableView]:
         """Return a raft snapshot at the applied index, and a matching read view of the database."""
@@ -67,7 +72,8 @@ class AppliedState(Protocol):
     @property
     def database_bytes(self) -> int: ...
 
-    def hold_log(self) -> None: ...
+    def hold_log(self) -> None:
+        """Prevent compactions of the raft log until `release_log` is called."""
 
     def release_log(self) -> None: ...
 

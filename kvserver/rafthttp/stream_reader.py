@@ -1,5 +1,8 @@
 """Keeps one stream open to another member, and reads its messages (spec/peer.md §3).
 
+A stream is a GET request whose response never ends: the peer keeps writing raft messages into the
+body. A `msgapp` stream carries appends, and a `message` stream all other messages.
+
 The reader stops only if the peer responds that the local member was removed from the cluster. After
 any other error, it retries with the next URL. Used only on the event loop."""
 

@@ -1,7 +1,8 @@
-"""The sending side of a stream: a bounded queue of frames that forms the body of an HTTP response.
+"""Sends raft messages on a stream: the endless response to another member's GET request.
 
-Messages are encoded when they are queued, because the state of a msgapp stream follows their order.
-Used only on the event loop."""
+Each message is encoded as a frame (frames.py), and waits in a bounded queue until the connection
+can take it. A frame may depend on the previous frame, so no encoded frame may be dropped or
+reordered while the stream is open. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -18,8 +19,8 @@ from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 
 CHUNK_BYTES_MAX = 256 * 1024
-"""The maximum number of bytes passed to the socket at once. The limit lets a slow receiver slow
-down the sender. Larger frames are split, because the write timeout applies to each chunk."""
+"""The maximum number of bytes passed to the socket at once. The rest stays in the bounded queue.
+Larger frames are split, so that a slow receiver shows progress before the write timeout."""
 
 
 class PeerStreamWriter:

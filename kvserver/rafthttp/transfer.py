@@ -1,8 +1,11 @@
-"""The limits and the format of database transfers, for sender and receiver (spec/peer.md §4.2).
+"""Code shared by the sender and the receiver of a database transfer (spec/peer.md §4.2).
 
-The body of a snapshot request starts with an envelope: a length (8 bytes, big-endian) and the
-marshalled SNAPSHOT message. The rest is the database: a bbolt image at `IMAGE_PATH`, or frames of
-rows (row_frames.py) at `ROWS_PATH`."""
+In a transfer, the leader sends its whole database to a member that lags too far behind. The body of
+that HTTP request has two parts:
+
+1. The envelope: a length (8 bytes, big-endian), and raft's encoded SNAPSHOT message.
+2. The database: a bbolt file if the request's path is `IMAGE_PATH`, or the format of row_frames.py
+   if the path is `ROWS_PATH`."""
 
 from __future__ import annotations
 
@@ -45,6 +48,7 @@ class TransferLimits(NamedTuple):
     """Time without progress after which a database transfer is aborted."""
     response_seconds: float = SNAPSHOT_RESPONSE_SECONDS
     log_hold_seconds: float = SNAPSHOT_LOG_HOLD_SECONDS
+    """The minimum time after a successful transfer in which the sender doesn't compact its log."""
     flush_records: int = FLUSH_RECORDS_MAX
     """The number of rows at which the receiver starts a flush."""
     progress_seconds: float = 5.0
@@ -179,7 +183,8 @@ def encode_envelope(message: Message) -> bytes:
 
 
 async def read_envelope(body: BodyReader) -> Message:
-    """Read the raft message at the start of a snapshot request. Raises `PeerRequestRejected`."""
+    """Read the raft message at the start of a snapshot request. Raises `PeerRequestRejected` if the
+    message can't be read, is too large, or isn't a SNAPSHOT message."""
     try:
         (size,) = LENGTH.unpack(await body.read_exactly(LENGTH.size))
         if size > SNAPSHOT_ENVELOPE_BYTES_MAX:

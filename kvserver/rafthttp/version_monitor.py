@@ -43,8 +43,8 @@ def next_version(current: str | None, versions: Iterable[str | None]) -> str | N
 
 
 def previous_minor(version: str) -> str:
-    """Return the minor version before `version`, e.g. 3.6.0 for 3.7.0, or "" if there is none. It
-    is the only valid target of a downgrade."""
+    """Return the minor version before `version`, e.g. 3.6.0 for 3.7.0, or "" if it would be older
+    than `DOWNGRADE_TARGET_MIN`. That earlier version is the only valid target of a downgrade."""
     major, minor = minor_version(version) or (0, 0)
     return f"{major}.{minor - 1}.0" if (major, minor) > DOWNGRADE_TARGET_MIN else ""
 
@@ -75,6 +75,9 @@ class VersionMonitor:
         update_version: Callable[[Versions], None],
         end_downgrade: Callable[[], None],
     ) -> None:
+        """`current` returns the cluster version, and `downgrade_target` the target of a running
+        downgrade, or an empty string. `update_version` gets the members' versions after each poll.
+        `end_downgrade` is called when all members run the target version."""
         self._client = client
         self._member_id = member_id
         self._members = members
