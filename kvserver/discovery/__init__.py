@@ -21,7 +21,9 @@ def discover(
     lookup: SrvLookup | None = None,
     resolve: Resolve = resolve_host,
 ) -> Config:
-    """Return `config` with the discovered initial cluster. Raises `FatalError`."""
+    """Return `config` with the discovered initial cluster. Without a discovery flag, return
+    `config` unchanged. Raises `FatalError` if the discovery fails, or if its result doesn't include
+    this member."""
     if config.discovery_srv:
         return _by_srv(config, log, lookup or SystemDns(), resolve)
     if config.discovery_endpoints:

@@ -1,4 +1,5 @@
-"""Implements the options that skip TLS verification.
+"""Implements the options that skip TLS verification, such as
+`--discovery-insecure-skip-tls-verify`.
 
 gRPC's client always verifies certificates. As a workaround, this module fetches the servers'
 certificates, so that the client can trust them. An expired certificate is still rejected."""
@@ -23,8 +24,9 @@ def fetch_certificates_to_trust(
     """Fetch the endpoints' certificates without verifying them. Return the certificates as PEM, and
     the server name that the client should expect in them.
 
-    That name is the one that occurs in the most certificates. It is None if the client should
-    expect each endpoint's own host instead.
+    The client accepts only one name for all endpoints, so the name in the most certificates is
+    chosen. The name is None if expecting each endpoint's own host matches at least as many
+    certificates. `seconds` is the timeout for each endpoint.
 
     Raises `FatalError` if no endpoint responds."""
     certificates = ""
@@ -52,6 +54,8 @@ def fetch_certificates_to_trust(
 
 
 def _host_names(pem: str) -> list[str]:
+    """Return names for which the certificate is valid. A wildcard among the alternative names is
+    replaced by a matching name: `*.example.com` becomes `any.example.com`."""
     certificate = x509.load_pem_x509_certificate(pem.encode())
     try:
         alt_names = certificate.extensions.get_extension_for_class(

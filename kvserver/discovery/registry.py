@@ -1,9 +1,9 @@
 """Finds the initial members with the help of another cluster (v3 discovery, spec/cluster.md §8.2).
 
-An administrator first stores the size of the new cluster in that discovery cluster. Every member
-then registers itself there and waits for the others. The members that register first form the
-cluster, and any further member gets an error. A registration can be retried safely, because it
-always writes the same bytes."""
+An administrator first stores the size of the new cluster in that other cluster, which is called the
+discovery cluster or registry. Every member then registers itself there and waits for the others.
+The members that register first form the cluster, and any further member gets an error. A
+registration can be retried safely, because it always writes the same bytes."""
 
 from __future__ import annotations
 
@@ -167,8 +167,8 @@ def _cluster(members: Iterable[Any]) -> Mapping[str, tuple[str, ...]]:
 
 
 def client_config(config: Config) -> ClientConfig:
-    """Build the client configuration from the `--discovery-…` flags. Raises `FatalError` if a file
-    is missing or can't be read."""
+    """Build the client configuration from the `--discovery-…` flags. Raises `FatalError` if a flag
+    is invalid, or if a certificate or key can't be read."""
     endpoints = tuple(
         _endpoint(text, is_tls=not config.discovery_insecure_transport)
         for text in config.discovery_endpoints

@@ -1,4 +1,8 @@
-"""Finds the initial members and client endpoints in DNS SRV records (spec/cluster.md §8.1)."""
+"""Finds the initial members and client endpoints in DNS SRV records (spec/cluster.md §8.1).
+
+For the domain `example.com`, the peers with TLS are listed at `_etcd-server-ssl._tcp.example.com`.
+A `suffix` (`--discovery-srv-name`) lets several clusters share a domain: with the suffix `prod`,
+the name starts with `_etcd-server-ssl-prod`."""
 
 from __future__ import annotations
 
@@ -79,8 +83,8 @@ def client_endpoints(
             reason = str(failure.args[0])
             continue
         for record in records:
-            # A host name gets a final dot, or a search domain could lead to another host.
-            # An IP address gets no dot.
+            # End a host name with a dot. Otherwise the resolver could append a search domain, and
+            # find another host. An IP address gets no dot.
             dot = "" if record.target.replace(".", "").isdecimal() else "."
             url = f"{scheme}://{record.target.rstrip('.')}{dot}:{record.port}"
             if scheme == "http" and not accepts_http:
@@ -103,8 +107,9 @@ def cluster_from_srv(
 ) -> Mapping[str, tuple[str, ...]]:
     """Look up the cluster's members in DNS SRV records, and return their peer URLs by name.
 
-    The member whose record matches an `advertised` URL gets the name `local_name`. The others are
-    named "0", "1" and so on. Raises `FatalError` if there are no records."""
+    The member whose record matches an `advertised` URL gets the name `local_name`. The other
+    members are named "0", "1" and so on. Raises `FatalError` if there are no usable records, or if
+    this member's record and its advertised URL have different schemes."""
     local_urls = {_address(url, resolve): url for url in advertised}
     urls_by_name: dict[str, list[str]] = {}
     failures: list[str] = []
