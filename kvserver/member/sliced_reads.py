@@ -20,7 +20,7 @@ from kvserver.member.disk.read_ahead import ReadAhead
 from kvserver.member.proposals import Waiter
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform.scheduler import Job, WorkQueue, do_nothing
-from kvserver.storage.backend.api import Upcoming
+from kvserver.storage.backend.api import UpcomingRecords
 from kvserver.storage.mvcc import range_cursor
 from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES
 from kvserver.transport.remote import Remote
@@ -32,7 +32,7 @@ class Cursor(Protocol):
     def step(self) -> bool:
         """Read more. Return whether the read is complete."""
 
-    def upcoming(self) -> Upcoming | None:
+    def upcoming(self) -> UpcomingRecords | None:
         """Return the records that the next step reads and that may not be in memory."""
 
 

@@ -1,19 +1,19 @@
-"""Records who wrote each revision, and when. Only the member that received a write knows its
-client's address.
+"""Records who wrote each revision, and when, for `kvctl blame`.
 
-The log is not replicated. For writes through other members, a member only knows the user, so `kvctl
-blame` queries all members.
+An *author* is a client's address, its user name and the type of its request. Only the member that
+received a write knows the address, and this log is not replicated. So `kvctl blame` queries all
+members.
 
-    member/authors/<first revision>.log   16 bytes each: revision, seconds, author
-    member/authors/<first revision>.json  the authors: address, user, request
+    member/authors/<first revision>.log   16 bytes per record: revision, time, author number
+    member/authors/<first revision>.json  one author per line; the first has number 0
 
 Within a file, revisions only grow, so lookups use binary search. The log is written once a second
 without a sync, so a crash loses the last second. A snapshot from the leader leaves a gap, too. The
 oldest file is deleted when the log is too large or too old.
 
-A record has the time at which this member applied the revision. That is close to the time of the
-write only if this member has just proposed the write. In all other cases the member may be catching
-up with old entries, so the record is marked as *late*, and its time isn't shown.
+A record has the time at which this member applied the revision. If the member has just proposed the
+write, this is also about the time of the write. Otherwise, the member may be catching up with old
+entries. The record is then marked as *late*, and its time isn't shown.
 
 Used only on the event loop; `find` may run in another thread."""
 
@@ -61,7 +61,8 @@ class Author(NamedTuple):
 
 class KnownAuthor:
     """The cached author of a client connection's writes. It is reused while the user and the
-    request type stay the same."""
+    request type (`kind`) stay the same, until the next flush. `entry` has the time and the author
+    number, packed as in a log file."""
 
     __slots__ = ("batch", "entry", "kind", "user")
 
@@ -86,7 +87,8 @@ class AuthorLog:
         cached_authors_max: int = CACHED_AUTHORS_MAX,
     ) -> None:
         """Open the log. With `bytes_max` 0, nothing is recorded. `seconds_max` is the retention
-        time (0: no limit). `requests` maps request types to their names."""
+        time (0: no limit). `requests` maps request types to their names. `call_later` schedules the
+        flushes."""
         self.is_enabled = bytes_max > 0
         self._directory = directory
         self._file_bytes_max = max(bytes_max // FULL_FILES_MAX, ENTRY_BYTES)
@@ -115,8 +117,8 @@ class AuthorLog:
         if self.is_enabled:
             self._open()
 
-    def _path(self, start: int, extension: str) -> str:
-        return os.path.join(self._directory, f"{start:020}.{extension}")
+    def _path(self, first_revision: int, extension: str) -> str:
+        return os.path.join(self._directory, f"{first_revision:020}.{extension}")
 
     def _open(self) -> None:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
@@ -134,8 +136,9 @@ class AuthorLog:
         self, revision: int, remote: Any, user: str, kind: int, now: float, is_late: bool = False
     ) -> None:
         """Record who wrote a revision. `remote` is the client's connection, or None if unknown.
-        `now` is the monotonic time. A revision that is applied again after a crash keeps its first
-        record."""
+        `kind` is the request type, and `now` the monotonic time. `is_late` means that the client
+        may have sent the write much earlier. A revision that is applied again after a crash keeps
+        its first record."""
         if not self._entries or revision != self._last_revision + 1 or now >= self._batch_end:
             if revision <= self._last_revision:
                 if is_late:
@@ -196,12 +199,12 @@ class AuthorLog:
             self._begin_file(entries)
         if len(self._author_numbers) >= self._cached_authors_max:
             self._author_numbers = {}
-        start = max(self._first_revisions)
+        first_revision = max(self._first_revisions)
         names = "".join(json.dumps(author) + "\n" for author in self._new_authors)
         self._new_authors = []
         try:
-            _append(self._path(start, "json"), names.encode())
-            _append(self._path(start, "log"), entries.tobytes())
+            _append(self._path(first_revision, "json"), names.encode())
+            _append(self._path(first_revision, "log"), entries.tobytes())
         except OSError:
             self._current_file_bytes = self._file_bytes_max
             return
@@ -211,47 +214,50 @@ class AuthorLog:
         """Start a new log file, and delete the oldest files if necessary. The records in `entries`
         are changed to refer to the new file's own list of authors."""
         authors_by_number = {number: author for author, number in self._author_numbers.items()}
-        used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
-        renumbered = {number: position for position, number in enumerate(used)}
+        used_numbers = sorted({number & AUTHOR_MASK for number in entries[1::2]})
+        renumbered = {number: position for position, number in enumerate(used_numbers)}
         for position in range(1, len(entries), 2):
             seconds = entries[position] & ~AUTHOR_MASK
             entries[position] = seconds | renumbered[entries[position] & AUTHOR_MASK]
-        self._new_authors = [authors_by_number[number] for number in used]
+        self._new_authors = [authors_by_number[number] for number in used_numbers]
         self._author_numbers = {
             author: position for position, author in enumerate(self._new_authors)
         }
-        self._next_number = len(used)
+        self._next_number = len(used_numbers)
         self._first_revisions.add(entries[0])
         self._current_file_bytes = 0
         bytes_left = (FULL_FILES_MAX - 1) * self._file_bytes_max
-        for age, start in enumerate(sorted(self._first_revisions, reverse=True)):
-            bytes_left -= self._file_bytes(start)
+        for age, first_revision in enumerate(sorted(self._first_revisions, reverse=True)):
+            bytes_left -= self._file_bytes(first_revision)
             if (age > 1 and bytes_left < 0) or age >= FILES_MAX:
-                self._delete(start)
+                self._delete(first_revision)
         while self._is_oldest_file_expired():
             self._delete(min(self._first_revisions))
 
-    def _file_bytes(self, start: int) -> int:
+    def _file_bytes(self, first_revision: int) -> int:
         try:
             return sum(
-                [os.path.getsize(self._path(start, extension)) for extension in ("log", "json")]
+                [
+                    os.path.getsize(self._path(first_revision, extension))
+                    for extension in ("log", "json")
+                ]
             )
         except OSError:
             return 0
 
     def _delete_all(self) -> None:
         self.flush()
-        for start in list(self._first_revisions):
-            self._delete(start)
+        for first_revision in list(self._first_revisions):
+            self._delete(first_revision)
         self._current_file_bytes = self._file_bytes_max
 
-    def _delete(self, start: int) -> None:
+    def _delete(self, first_revision: int) -> None:
         for extension in ("log", "json"):
             try:
-                os.unlink(self._path(start, extension))
+                os.unlink(self._path(first_revision, extension))
             except OSError:
                 continue
-        self._first_revisions.remove(start)
+        self._first_revisions.remove(first_revision)
 
     def _is_oldest_file_expired(self) -> bool:
         """Whether all records in the oldest log file are older than the retention time."""
@@ -269,21 +275,21 @@ class AuthorLog:
         """Return the recorded authors of `revisions`, sorted by revision. Buffered records aren't
         searched, so call `flush` first."""
         by_file: dict[int, list[int]] = {}
-        starts = sorted(self._first_revisions)
+        first_revisions = sorted(self._first_revisions)
         for revision in sorted(set(revisions)):
-            position = bisect_right(starts, revision) - 1
+            position = bisect_right(first_revisions, revision) - 1
             if position >= 0:
-                by_file.setdefault(starts[position], []).append(revision)
+                by_file.setdefault(first_revisions[position], []).append(revision)
         authors: list[Author] = []
-        for start, revisions_in_file in by_file.items():
-            authors += self._find_in(start, revisions_in_file)
+        for first_revision, revisions_in_file in by_file.items():
+            authors += self._find_in(first_revision, revisions_in_file)
         return authors
 
-    def _find_in(self, start: int, revisions: list[int]) -> list[Author]:
-        entries = self._read(start)
+    def _find_in(self, first_revision: int, revisions: list[int]) -> list[Author]:
+        entries = self._read(first_revision)
         recorded_revisions = entries[::2]
         try:
-            with open(self._path(start, "json"), encoding="utf-8") as file:
+            with open(self._path(first_revision, "json"), encoding="utf-8") as file:
                 authors = [_parse_author(line) for line in file]
         except (OSError, ValueError):
             return []
@@ -298,12 +304,12 @@ class AuthorLog:
                     result.append(Author(revision, seconds, address, user, request))
         return result
 
-    def _read(self, start: int) -> array[int]:
+    def _read(self, first_revision: int) -> array[int]:
         """Return the numbers in a log file. Each even position has a revision, and the next
         position has its time and author."""
         entries = array("q")
         try:
-            with open(self._path(start, "log"), "rb") as file:
+            with open(self._path(first_revision, "log"), "rb") as file:
                 data = file.read()
         except OSError:
             return entries
@@ -312,7 +318,8 @@ class AuthorLog:
 
 
 def _parse_author(line: str) -> tuple[str, str, str]:
-    """Parse a line of an authors file into (address, user, request). Raises ValueError."""
+    """Parse a line of an authors file into (address, user, request). Raises ValueError if the line
+    is malformed."""
     address, user, request = parse_texts(line)
     return address, user, request
 

@@ -4,17 +4,17 @@
       member/                   0700
         keydeck.lock            held while a server uses the directory; contains its pid
         keydeck.format          the number of the on-disk format, as text
-        keydeck.member[.copy]   kvserver/storage/member_record.py
-        keydeck.wal-end         kvserver/storage/wal/end_file.py
-        snap/  db               the LMDB database (kvserver/storage/backend)
-               *.snap *.snap.db kvserver/storage/snap
-        wal/   *.wal            kvserver/storage/wal; --wal-dir replaces it
-        authors/                kvserver/storage/author_log.py
-      fixtures/                 self-signed TLS
+        keydeck.member[.copy]   IDs, peers and earlier repairs (member_record.py)
+        keydeck.wal-end         how far the WAL was synced (wal/end_file.py)
+        snap/  db               the LMDB database (backend/)
+               *.snap *.snap.db raft snapshots, and databases received from the leader (snap/)
+        wal/   *.wal            the raft log (wal/), unless --wal-dir names another directory
+        authors/                who wrote each revision (author_log.py)
+      fixtures/                 self-signed TLS certificates
       set-aside/                earlier data, moved there by `keydeck join` or `keydeck restore`
 
-Keydeck's own files are inside `member/`, where etcd ignores them; the log is locked as etcd locks
-it, so neither server starts on a directory that the other one is using.
+Keydeck's own files are inside `member/`, where etcd ignores them. Keydeck and etcd lock the WAL in
+the same way, so neither server starts on a directory that the other one is using.
 
 `snap/db` may also be etcd's own database. The server converts it at the start (app/convert.py).
 
@@ -68,7 +68,8 @@ KNOWN_NAMES = frozenset({"member", "fixtures", SET_ASIDE_NAME, LOST_AND_FOUND})
 DATA_FILE = re.compile(
     r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
 )
-"""The names of a member's own files. Others, such as an operator's `db.bak`, are left alone."""
+"""Matches the names of a member's database, snapshot and WAL files. Other files, such as an
+operator's `db.bak`, are left alone."""
 DISK_FULL = re.compile("space left|quota exceeded")
 """Matches the messages for ENOSPC and EDQUOT, also inside other errors."""
 BBOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
@@ -151,7 +152,9 @@ class DataDirLock:
 def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataDirLock:
     """Create or check the data directory, lock it, restrict its permissions and remove leftovers.
 
-    The WAL directory is created by `Wal.create`. Raises `DataDirError`.
+    The WAL directory is created by `Wal.create`. Raises `DataDirLocked` if another server uses the
+    directory. Raises `DataDirError` if the directory is inaccessible or incomplete, or has an
+    unsupported format.
     """
     with ExitStack() as stack:
         try:
@@ -185,7 +188,8 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
 
 def reject_wrong_level(fs: FileSystem, layout: DataDir) -> None:
     """Raise `DataDirError` if a member's data is one directory level above or below its expected
-    place. Otherwise a server would start empty, and a check would report damage."""
+    place. With such a path, a server would start without its data, and a check would wrongly report
+    damage."""
     if fs.exists(layout.snap):
         return
     parent, name = os.path.split(os.path.normpath(layout.root))
@@ -213,14 +217,15 @@ def reject_diverged(fs: FileSystem, layout: DataDir) -> None:
 
 
 def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
-    """Raise `DataDirError` if the directory has a format before the current one. It only reads, and
+    """Raise `DataDirError` if the directory has an old format. This function only reads, and
     must be called before anything else opens the directory."""
     text = _format_text(fs, layout)
     if text.isdigit() and int(text) < FORMAT and not holds_etcd_database(fs, layout):
         raise DataDirError(
             f"the data directory {layout.root!r} has format {text}, which only unreleased versions "
-            f"of Keydeck wrote; this one reads format {FORMAT}. Start the member with the version "
-            "that wrote it, save its data with `kvctl snapshot save FILE`, and restore that with "
+            f"of Keydeck wrote; this version reads format {FORMAT}. "
+            "Start the member with the version that wrote it, save its data with "
+            "`kvctl snapshot save FILE`, and restore that with "
             "`kvutl snapshot restore FILE --data-dir NEW-DIR`. If the other members have a quorum, "
             "you can instead remove this member and add it again with an empty directory"
         )
@@ -229,9 +234,9 @@ def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
 def reject_old_database(fs: FileSystem, path: str) -> None:
     """Raise `DataDirError` if `path` is the database of a data directory with an old format. Old
     formats have no checksums, so reading such a database would wrongly report damage."""
-    for place in os.path.abspath(path), os.path.realpath(path):
-        layout = DataDir.at(os.path.abspath(os.path.join(place, "../../..")))
-        if layout.database == place:
+    for full_path in os.path.abspath(path), os.path.realpath(path):
+        layout = DataDir.at(os.path.abspath(os.path.join(full_path, "../../..")))
+        if layout.database == full_path:
             reject_old_format(fs, layout)
 
 
@@ -322,7 +327,8 @@ def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
 
 def has_format(fs: FileSystem, layout: DataDir) -> bool:
     """Whether the format file is intact. If it isn't, the caller may write a new one. Raises
-    `DataDirError` if this version of Keydeck must not use the directory."""
+    `DataDirError` if the format is too new, or if it is unknown: no member record exists, and the
+    format file is invalid or is missing although there is data."""
     path = os.path.join(layout.member, FORMAT_NAME)
     text = _format_text(fs, layout)
     if not text.isdigit() and read_record(fs, layout.member):
@@ -384,7 +390,7 @@ def write_format(fs: FileSystem, layout: DataDir) -> None:
 
 
 def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
-    refused: dict[str, str] = {}
+    chmod_errors: dict[str, str] = {}
     for path, mode in _paths_with_modes(fs, layout):
         old_mode = fs.mode(path)
         if not old_mode & OTHER_USERS_BITS:
@@ -392,7 +398,7 @@ def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
         try:
             fs.set_mode(path, mode)
         except OSError as error:
-            refused[path] = f"{old_mode:04o}: {(error.strerror or str(error)).lower()}"
+            chmod_errors[path] = f"{old_mode:04o}: {(error.strerror or str(error)).lower()}"
         else:
             log.warn(
                 "removed other users' access to the data",
@@ -400,11 +406,11 @@ def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
                 mode=f"{old_mode:04o}",
                 now=f"{mode:04o}",
             )
-    if refused:
+    if chmod_errors:
         log.warn(
             "other users have access to the data directory, and the server can't change its mode; "
             "run `chmod o-rwx` on these paths as their owner",
-            paths=refused,
+            paths=chmod_errors,
         )
 
 
@@ -439,7 +445,8 @@ def remove_leftovers(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER)
 
 
 def data_files(fs: FileSystem, layout: DataDir) -> list[str]:
-    """Return the paths of a member's log and database, including files that were set aside."""
+    """Return the paths of a member's log and database, including damaged files that a repair has
+    set aside (renamed to `*.damaged`)."""
     return [
         os.path.join(directory, name)
         for directory in data_directories(fs, layout)

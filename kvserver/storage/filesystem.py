@@ -1,19 +1,20 @@
 """The file system functions for the WAL, the snapshot files and the data directory.
 
-`FileSystem` is small on purpose: a simulated disk with a volatile cache implements it in tests
-(tests/support/storage/sim_fs.py), so that every crash point can be enumerated. It guarantees what a
-journalling filesystem guarantees and no more:
+These parts use the `FileSystem` interface instead of `os`, so that tests can simulate a crash at
+every point (tests/support/storage/sim_fs.py). The interface guarantees only what a journalling file
+system guarantees:
 
-- what was written is durable after `sync` of the file, or at once for the bytes of a `write` with
-  `sync=True` — for *those bytes only*: earlier unsynced writes elsewhere in the file stay at risk;
-- a name made, renamed or removed is durable after `sync_dir` of its directory;
-- sectors of 512 bytes are written whole or not at all, in any order, until synced.
+- Written bytes are durable after `sync` of the file.
+- A `write` with `sync=True` makes its own bytes durable, but not those of earlier writes.
+- Creating, renaming or removing a file is durable after `sync_dir` of its directory.
+- Before a sync, sectors of 512 bytes reach the disk in any order, each whole or not at all.
 
 Errors are `OSError`, as the operating system gives them. Callers treat any error of a write or a
 sync as fatal and never try again: after a failed fsync the kernel may have dropped the data.
 
 A file is *damaged* if it has wrong bytes, is missing from a readable directory, or reading it fails
-with one of `BAD_SECTOR`. Any other error says nothing about the file, and must not start a repair.
+with an error in `system.BAD_SECTOR`. Any other error says nothing about the file, and must not
+start a repair.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class FileSystem(Protocol):
     directory."""
 
     def create(self, path: str) -> int:
-        """Open a new file for reading and writing, mode 0600; FileExistsError if there is one."""
+        """Create a file with mode 0600, and open it for reading and writing. Raises
+        `FileExistsError` if `path` exists."""
 
     def open(self, path: str) -> int:
         """Open an existing file for reading and writing."""
@@ -97,7 +99,7 @@ class FileSystem(Protocol):
         """Return the space that this user may fill on the file system of `path`."""
 
     def listdir(self, path: str) -> list[str]:
-        """Names in a directory, sorted."""
+        """Return the names in a directory, sorted."""
 
     def make_dir(self, path: str) -> None:
         """Make one directory with mode 0700, regardless of the umask."""

@@ -1,5 +1,8 @@
 """Stores the facts that a member needs to repair itself: its IDs, peers and earlier repairs.
 
+A member with a damaged WAL or database sets these files aside, and gets the data from the leader
+again (app/repair.py). So the facts must be stored outside these files.
+
 `member/keydeck.member` holds the CRC-32C of a JSON object as 8 hexadecimal digits, then that
 object. It is replaced atomically. `keydeck.member.copy` has the same content, because during a
 repair no other file lists the current peers. If both are damaged, the next start writes them again
@@ -43,7 +46,7 @@ class MemberRecord(NamedTuple):
     wal_dir: str = "wal"
     """The WAL's directory at the last start, relative to the directory of this file."""
     volumes: tuple[str, ...] = ()
-    """The directories, relative like `wal_dir`, that may be on a separate volume. If such a
+    """The directories that may be on a separate volume, as relative paths like `wal_dir`. If such a
     directory is empty, its data isn't necessarily lost: the volume might not be mounted."""
     history_id: int = 0
     """An ID that distinguishes clusters which were created with the same cluster and member IDs. It

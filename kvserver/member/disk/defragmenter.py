@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.runtime import Runtime
 from kvserver.observability.logs import Logger
-from kvserver.storage.backend.api import Defragmented, FileBackend, Job
+from kvserver.storage.backend.api import DefragmentResult, FileBackend, Job
 
 Done = Callable[[str], None]
 """A callback that gets the text of an error, or "" after a success."""
@@ -21,7 +21,7 @@ def database_sizes(backend: FileBackend) -> dict[str, int]:
     }
 
 
-def log_defragment(log: Logger, outcome: Defragmented, **fields: float) -> None:
+def log_defragment(log: Logger, outcome: DefragmentResult, **fields: float) -> None:
     if outcome.failure:
         log.warn("failed to defragment", **fields, error=outcome.failure)
     else:

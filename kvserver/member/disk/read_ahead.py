@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from kvserver.storage.backend.api import Backend, ReadAheadJob, Span, Upcoming
+from kvserver.storage.backend.api import Backend, ReadAheadJob, RecordRange, UpcomingRecords
 from kvserver.storage.backend.read_ahead import major_faults
 
 FAULT_CHECK_SECONDS: Final = 0.2
@@ -67,7 +67,7 @@ class ReadAhead:
         self.is_active = is_active
         self._backend.set_reads_ahead(is_active)
 
-    async def wait(self, upcoming: Upcoming) -> None:
+    async def wait(self, upcoming: UpcomingRecords) -> None:
         """Wait until the `upcoming` records have been loaded."""
         future: asyncio.Future[None] = self._loop.create_future()
 
@@ -78,13 +78,13 @@ class ReadAhead:
         if self.begin(upcoming, loaded):
             await future
 
-    def begin(self, upcoming: Upcoming | None, then: Callable[[], None]) -> bool:
+    def begin(self, upcoming: UpcomingRecords | None, then: Callable[[], None]) -> bool:
         """Start loading the `upcoming` records from disk in threads, and call `then` when they are
         loaded. If they are already in memory, return False and don't call `then`."""
         if upcoming is None:
             return False
-        pieces: list[Upcoming] = [upcoming]
-        if not isinstance(upcoming, Span):
+        pieces: list[UpcomingRecords] = [upcoming]
+        if not isinstance(upcoming, RecordRange):
             size = max(KEYS_PER_JOB, math.ceil(len(upcoming) / JOBS_MAX))
             pieces = [upcoming[at : at + size] for at in range(0, len(upcoming), size)]
         jobs = [job for job in map(self._backend.begin_read_ahead, pieces) if job is not None]

@@ -1,8 +1,13 @@
-"""Everything a member keeps on disk except its write-ahead log (spec/storage.md §4).
+"""A member's database: key revisions, leases, users and members (spec/storage.md §4).
 
-State has three layers, newest first: the *active* write buffer (a dict, filled while entries are
-applied), the buffer *being flushed* (frozen, written by the flush thread) and LMDB. Reads look in
-that order, so the event loop never waits for a disk.
+Changes are buffered in memory, so that the event loop never waits for a disk write. A read looks in
+three places, newest first:
+
+1. the *active* write buffer, which is filled while entries are applied;
+2. the previous buffer, while the flush thread is writing it;
+3. the LMDB file.
+
+The main modules are:
 
     api.py           the interface: `Backend`, its jobs and values
     lmdb.py          `LmdbBackend`; environment.py opens its file, and file_lock.py locks it

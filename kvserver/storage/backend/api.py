@@ -1,6 +1,10 @@
 """The interface of the backend, which is a member's database. `LmdbBackend` implements the
 interface, and tests have a second implementation in memory.
 
+The *key table* has a *record*, an encoded KeyValue, for each change of a key. The record is stored
+under its *revision key*, which sorts by revision. All other tables, such as those for leases and
+users, are the *small tables*.
+
 Only the event loop calls a `Backend`. Slow work is a `Job`: a `begin_…` method creates the job, the
 flush thread runs it, and a `finish_…` method completes it on the event loop. Only one job runs at a
 time: while one is in progress, `begin_…` returns None.
@@ -34,7 +38,7 @@ class AppliedPosition(NamedTuple):
     """etcd's JSON of the raft ConfState; empty until the first configuration is applied."""
 
 
-class Defragmented(NamedTuple):
+class DefragmentResult(NamedTuple):
     """The result of one step of a defragmentation.
 
     If the defragmentation failed, `failure` gives the reason, and the old file stays in use. Until
@@ -54,7 +58,7 @@ class Job(Protocol):
         """Run the database operation. Raises FatalError if the member can't continue."""
 
 
-class Span(NamedTuple):
+class RecordRange(NamedTuple):
     """A range of records to read, given as the arguments of `Backend.scan`."""
 
     first: bytes
@@ -62,7 +66,7 @@ class Span(NamedTuple):
     limit: int
 
 
-Upcoming = Sequence[bytes] | Span
+UpcomingRecords = Sequence[bytes] | RecordRange
 """The records that a reader needs next: a list of revision keys, or a key range."""
 
 
@@ -122,7 +126,7 @@ class Backend(Protocol):
     def set_reads_ahead(self, value: bool) -> None:
         """Set `reads_ahead`, and forget which records are known to be in memory."""
 
-    def begin_read_ahead(self, upcoming: Upcoming) -> ReadAheadJob | None:
+    def begin_read_ahead(self, upcoming: UpcomingRecords) -> ReadAheadJob | None:
         """Return a job that loads the records from disk, or None if they are already in memory."""
 
     def finish_read_ahead(self, job: ReadAheadJob) -> None: ...
@@ -178,7 +182,7 @@ class Backend(Protocol):
         """Return a job for the next step of rewriting the database file without its free pages.
         It doesn't write buffered changes; flushes may run between the steps."""
 
-    def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
+    def finish_defragment(self, job: Job) -> tuple[DefragmentResult, Job]:
         """Complete a defragmentation step. After the last step, switch to the new file. Return the
         step's result, and a job for the flush thread that closes the old file."""
 
@@ -208,8 +212,8 @@ class FileBackend(Backend, Protocol):
         """The leftover temporary files that were deleted when this database was opened."""
 
     def check(self, path: str) -> None:
-        """Check all of the database file at `path`. Raises `DamagedDatabase` or another
-        `FatalError`."""
+        """Check all of the database file at `path`. Raises `DamagedDatabase` if it is damaged, and
+        another `FatalError` if it can't be read."""
 
     def adopt(self, path: str) -> Job:
         """Replace this database with the database file at `path`, and drop all unflushed changes.
@@ -225,7 +229,7 @@ class FileBackend(Backend, Protocol):
     def scrub(self) -> tuple[int, bool]:
         """Verify the checksums of the next few rows, which takes about a millisecond. Return
         (number of rows verified, whether the pass over all rows is complete). Raises
-        `DamagedDatabase`."""
+        `DamagedDatabase` if a row is damaged or missing."""
 
-    def scrub_upcoming(self) -> Span | None:
+    def scrub_upcoming(self) -> RecordRange | None:
         """Return the records that the next `scrub` reads, if they are known."""

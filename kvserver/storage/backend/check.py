@@ -1,4 +1,11 @@
-"""Checks a whole database file, before LMDB reads any of its trees."""
+"""Checks a whole database file for damage before LMDB reads it, because damage can crash LMDB.
+
+The check reads each table's B+ tree without LMDB (pages.py), and verifies the checksum of every
+row. It also compares the rows with the stored *totals*: each table's number of rows and the sum of
+their checksums.
+
+The functions raise `DamagedDatabase` if they find damage, including a bad sector. They raise
+`OSError` if the file can't be read for another reason."""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ from kvserver.storage.filesystem import RealFileSystem
 
 
 class Catalog(NamedTuple):
-    """The content of LMDB's main table."""
+    """The content of LMDB's main table, which lists the other tables and holds their totals."""
 
     trees: dict[str, Tree]
     totals: Totals
@@ -31,8 +38,8 @@ class Catalog(NamedTuple):
 
 @contextmanager
 def open_pages(path: str, *, skips_damage: bool = False) -> Iterator[Pages]:
-    """Open an LMDB file to read the pages of its last transaction. Raises `DamagedDatabase` or
-    `OSError`."""
+    """Open an LMDB file to read the pages of its last transaction. With `skips_damage`, later reads
+    skip damaged pages instead of failing."""
     try:
         file = open(path, "rb", buffering=0)  # noqa: SIM115  # the `with` below closes it
     except OSError as error:
@@ -45,7 +52,7 @@ def open_pages(path: str, *, skips_damage: bool = False) -> Iterator[Pages]:
 
 def read_catalog(pages: Pages) -> Catalog:
     """Read the tables' trees and totals. A file has no trees before its first transaction. Raises
-    `DamagedDatabase`."""
+    `DamagedDatabase` if a table or the totals are missing or damaged."""
     rows = dict(chain(*pages.leaves(pages.meta.main)))
     if not rows and not pages.meta.transaction:
         return Catalog({}, empty_totals())
@@ -60,13 +67,13 @@ def read_catalog(pages: Pages) -> Catalog:
 
 
 def check_file(path: str) -> Catalog:
-    """Read every page and row of a file. Raises `DamagedDatabase` or `OSError`."""
+    """Verify every page and row of a file. Raises `DamagedDatabase` at the first damage."""
     with open_pages(path) as pages:
         return check_pages(pages)
 
 
 def check_pages(pages: Pages) -> Catalog:
-    """Read every page and row of an open file. Raises `DamagedDatabase` or `OSError`."""
+    """Verify every page and row of an open file. Raises `DamagedDatabase` at the first damage."""
     catalog = read_catalog(pages)
     for table, tree in catalog.trees.items():
         for _ in checked_table(pages.leaves(tree), table, catalog.totals):

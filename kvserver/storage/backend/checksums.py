@@ -1,19 +1,21 @@
 """The checksums of the database, which reveal changed, lost and outdated rows.
 
-Every value in every table is stored with a trailer:
+LMDB has no checksums, so a flipped bit would reach clients as a valid value. To prevent this, every
+value in every table is stored with a trailer:
 
     value | number (6 bytes) | CRC-32C (4 bytes), both little-endian
 
 The CRC covers the table's name, the key, the value and the number. The records of the key table are
 numbered in the order in which they were appended; other rows have the number 0.
 
-Every transaction also stores the `Totals`: each table's number of rows and the sum of their CRCs. A
-read of a whole table compares the rows with these totals. A read of a part of the key table checks
-instead that no record number is missing.
+A CRC per row isn't enough: if the disk loses a write, the page keeps older rows whose CRCs are
+correct. Two more checks reveal this:
 
-LMDB has no checksums, so without ours a flipped bit would reach clients as a valid value. The CRC
-of a row isn't enough: if the disk loses a write, the page keeps older rows whose CRCs are correct.
-Only the totals and the numbers reveal that.
+- A read of a whole table compares the rows with the `Totals`, which every transaction stores: each
+  table's number of rows and the sum of their CRCs.
+- A read of a part of the key table checks that no record number is missing.
+
+Tables are read in *pieces*, which are lists of consecutive rows.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ _WITHOUT_TRAILER: Final = itemgetter(slice(-TRAILER_BYTES))
 
 RESTORE_HINT: Final = (
     "Restore this member from a backup, or remove its data directory and add it to the cluster "
-    "again as a new member. If it has the only copy, `kvutl salvage` saves what is intact."
+    "again as a new member. If it has the only copy of the data, `kvutl salvage` saves what "
+    "is intact."
 )
 
 
@@ -72,14 +75,14 @@ class Checksum:
 
     def value(self, key: bytes, stored: bytes) -> bytes:
         """Verify a stored value's checksum, and return the value without its trailer. Raises
-        `DamagedDatabase`."""
+        `DamagedDatabase` if the checksum is wrong."""
         if extend_crc(extend_crc(self._seed, key), stored) != self._seed:  # hot: every get
             raise damaged(f"row {key[:32].hex()} of table {self._table} has a wrong checksum")
         return stored[:-TRAILER_BYTES]
 
     def values(self, keys: Sequence[bytes], stored: list[bytes]) -> list[bytes]:
         """Verify the checksums of stored values, and return the values without their trailers.
-        Raises `DamagedDatabase`."""
+        Raises `DamagedDatabase` if a checksum is wrong."""
         if stored and len(stored[0]) <= JOINED_BYTES_MAX:
             parts = stored * 2  # becomes [key, value, key, value, ...]
             parts[::2] = keys
@@ -114,7 +117,7 @@ def crc_of(stored: bytes) -> int:
 
 @dataclass
 class Tally:
-    """A number of rows, and the sum of their CRCs."""
+    """A number of rows, and the sum of their CRCs (`digest`)."""
 
     rows: int = 0
     digest: int = 0
@@ -161,7 +164,7 @@ def empty_totals() -> Totals:
 
 
 def decode_totals(stored: bytes) -> Totals:
-    """Decode the result of `Totals.encode`. Raises `DamagedDatabase`."""
+    """Decode the result of `Totals.encode`. Raises `DamagedDatabase` if its checksum is wrong."""
     if not _TOTALS_CHECKSUM.is_intact(TOTALS, stored):
         raise damaged("its totals have a wrong checksum")
     tables, appended, removed = json.loads(stored[:-TRAILER_BYTES])
@@ -170,7 +173,8 @@ def decode_totals(stored: bytes) -> Totals:
 
 def checked_table(pieces: Iterable[list[Pair]], table: str, totals: Totals) -> Iterator[list[Pair]]:
     """Verify all stored rows of a table, and yield them without their trailers. Raises
-    `DamagedDatabase`. Lost and outdated rows are detected only after the last piece."""
+    `DamagedDatabase` if a row is damaged, lost or outdated. Lost and outdated rows are detected
+    only after the last piece."""
     tally = Tally()
     after = b""
     for piece in pieces:

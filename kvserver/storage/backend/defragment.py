@@ -4,11 +4,12 @@ The flush thread copies the rows to a new file in steps. Between the steps, flus
 the old file. Each step uses a new read transaction, because a long one would make the old file
 grow. A step first updates the copied rows that have changed since the previous step.
 
-Records are only appended, so the copy is complete when a step reaches the last record. That step
-renames the copy over the old file. Then the event loop switches to the new file, and the flush
-thread unmaps the old file.
+The key table is copied last, and new records are only added at its end. So the copy is complete
+when a step reaches the last record. That step renames the copy over the old file. Then the event
+loop switches to the new file, and the flush thread unmaps the old file.
 
-The copy keeps all checksums and totals, so damage in the old file is found in the new one.
+The rows' checksums and the tables' *totals* (row counts and sums of checksums) are copied, not
+computed again. So a damaged row can still be detected in the new file.
 
 A crash before the rename leaves the old file and a copy that the next start deletes. A crash after
 it leaves the new file, which has the same content.
@@ -73,7 +74,7 @@ class DefragmentJob:
         self._outdated_rows: list[tuple[str, bytes]] = []
         self._appended_bytes = 0
 
-    def note(self, flush: FlushJob) -> None:
+    def record_changes(self, flush: FlushJob) -> None:
         """Remember which copied rows a flush has changed, so that the next step copies them
         again."""
         self._appended_bytes += flush.buffer.record_bytes
@@ -125,7 +126,7 @@ class DefragmentJob:
             )
         copy = self._copy
         with self.environment.lmdb.begin() as old, copy.lmdb.begin(write=True) as new:
-            self._repeat_changes(old, new, copy, pause)
+            self._update_outdated_rows(old, new, copy, pause)
             while self._remaining_tables and budget_bytes > 0:
                 with pause:
                     budget_bytes -= self._copy_slice(
@@ -147,7 +148,7 @@ class DefragmentJob:
             uncopied_bytes = max(self.environment.in_use_bytes(txn) - self.size_bytes, budget_bytes)
         return min(2 * budget_bytes + RESERVE_BYTES, uncopied_bytes + FULL_DISK_BYTES)
 
-    def _repeat_changes(
+    def _update_outdated_rows(
         self,
         old: lmdb.Transaction[bytes],
         new: lmdb.Transaction[bytes],
@@ -192,8 +193,8 @@ class DefragmentJob:
     def _complete(
         self, old: lmdb.Transaction[bytes], new: lmdb.Transaction[bytes], copy: Environment
     ) -> None:
-        """Check that the copy has all rows, and store the totals in it. Raises
-        `DamagedDatabase`."""
+        """Check that the copy has all rows, and store the totals in it. Raises `DamagedDatabase` if
+        the old file doesn't match the totals of the last flush."""
         totals = self.environment.totals
         if decode_totals(old.get(TOTALS) or b"") != totals:
             raise damaged("the defragmentation found outdated totals")

@@ -1,9 +1,11 @@
-"""The LMDB file: opening, sizing, replacing.
+"""Opens, measures and replaces the database's LMDB file. LMDB calls an open file an *environment*.
 
-`<name>` is the data file, `<name>-lock` LMDB's lock file, `<name>.tmp.<n>` a copy being made by a
-defragmentation. LMDB runs with its default sync: a commit is durable when it returns, and either
-whole or absent. An LMDB file grows and never shrinks; pages that its trees no longer
-use are in a free list for the next transactions.
+    <name>           the data file
+    <name>-lock      LMDB's lock file
+    <name>.tmp.<n>   the copy that a defragmentation is writing
+
+A commit is atomic, and durable when it returns. The data file never shrinks: pages that are no
+longer used go to a free list, and later transactions reuse them.
 
 A crash during a commit leaves the file as it was before the commit. After a crash during a
 defragmentation, `<name>` is either the old file or a complete, synced copy with the same contents.
@@ -55,7 +57,8 @@ class Environment:
     it while it runs a job."""
 
     def __init__(self, path: str, map_size_bytes: int) -> None:
-        """Open the LMDB file at `path`, or create it if it doesn't exist. Raises `FatalError`.
+        """Open the LMDB file at `path`, or create it if it doesn't exist. Raises `FatalError` if
+        the file is in use, or can't be read or written.
 
         A damaged file can crash LMDB. So the caller must check an existing file with `check_file`
         first, unless this process has just written the file."""
@@ -90,7 +93,7 @@ class Environment:
                     table: self.lmdb.open_db(table.encode(), txn=txn) for table in TABLES
                 }
                 self.totals = decode_totals(txn.get(TOTALS) or b"")
-                """The totals of the last finished flush."""
+                """The tables' row counts and sums of checksums after the last finished flush."""
             self.page_bytes: int = self.lmdb.stat()["psize"]
 
     def _extend_file(self) -> None:
@@ -149,10 +152,10 @@ def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:
     """Open an LMDB file, and replace its lock file if that is outdated. No other process may be
     writing to the database.
 
-    LMDB takes the last transaction's number from the lock file, and doesn't reset it while a tool
-    like `mdb_dump` has the lock file open. If the database was replaced meanwhile, e.g. by `kvutl
-    defrag`, that number belongs to the old file. LMDB could then start from the new file's empty
-    meta page, and overwrite all data. So a lock file with a wrong number is deleted."""
+    LMDB takes the last transaction's number from the lock file, and doesn't reset that number while
+    a tool like `mdb_dump` has the lock file open. If the database was replaced meanwhile, e.g. by
+    `kvutl defrag`, that number belongs to the old file. LMDB could then start from the new file's
+    empty meta page, and overwrite all data. So a lock file with a wrong number is deleted."""
     environment = lmdb.open(
         path,
         subdir=False,
@@ -201,7 +204,7 @@ def write_failure(error: Exception, path: str) -> str:
 
 
 def remove_temporaries(path: str) -> list[str]:
-    """Delete files next to `path` that an interrupted defragmentation left. Returns their names."""
+    """Delete files next to `path` that an interrupted defragmentation left. Return their paths."""
     leftovers = sorted(glob(escape(path) + TEMPORARY + "*"))
     for leftover in leftovers:
         os.unlink(leftover)

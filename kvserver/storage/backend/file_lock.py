@@ -1,11 +1,14 @@
 """The lock that gives a database file either one writer or any number of readers, as in etcd.
 
-Readers and the writer exclude each other, because a member can't reuse pages while another process
-reads them. Its file would grow until it reaches the quota.
+The writer is usually a member, and the readers are tools such as `kvutl`. They exclude each other,
+because a member can't reuse pages while another process reads them. The file would then grow until
+it reaches the quota.
 
-Readers don't use LMDB's own lock file, for three reasons: they would need write access to it, it
-remains when the database is replaced, and it identifies processes by their ID, which is 1 in every
-container."""
+Readers don't use LMDB's own lock file, because that file:
+
+- requires write access;
+- remains when the database is replaced;
+- identifies processes by their ID, which is 1 in every container."""
 
 from __future__ import annotations
 
@@ -20,13 +23,14 @@ writes to a locked range."""
 
 
 def read_lock(path: str) -> BinaryIO:
-    """Lock out writers until the returned file is closed. Raises `FatalError` or `OSError`."""
+    """Lock out writers until the returned file is closed. Raises `FatalError` if a writer has the
+    lock, and `OSError` if the file can't be opened."""
     return _lock(path, "rb", "a running member: save a snapshot of it instead")
 
 
 def write_lock(path: str) -> BinaryIO:
-    """Lock out readers and other writers until the returned file is closed. Raises `FatalError` or
-    `OSError`."""
+    """Lock out readers and other writers until the returned file is closed. Raises `FatalError` if
+    the file is already locked, and `OSError` if it can't be opened."""
     return _lock(path, "r+b", "another program, such as kvutl: stop it first")
 
 

@@ -1,4 +1,5 @@
-"""Reads a backend file without modifying it. Its member must not be running."""
+"""Reads a member's LMDB database (the *backend file*) without modifying it, for tools such as
+`kvutl`. The member must not be running."""
 
 from __future__ import annotations
 
@@ -84,8 +85,8 @@ class FileReader:
 
 @contextmanager
 def open_file(path: str) -> Iterator[FileReader]:
-    """Check all of a backend file, and open it for reading. Raises `DamagedDatabase` or another
-    `FatalError`."""
+    """Check all of a backend file, and open it for reading. Raises `DamagedDatabase` if the file is
+    damaged, and another `FatalError` if it is in use, is unreadable or has an old format."""
     reject_old_database(RealFileSystem(), path)
     with lmdb_errors(f"cannot read {path}"), read_lock(path) as locked, open_pages(path) as pages:
         environment = lmdb.open(

@@ -3,7 +3,10 @@
 
 This code runs in the flush thread. Each LMDB call releases the GIL, and getting it back from a busy
 event loop takes about a millisecond. So the event loop pauses briefly while the thread makes a
-batch of small calls. The commit is one long call and needs no pause."""
+batch of small calls. The commit is one long call and needs no pause.
+
+The transaction also updates the *totals*, which reveal lost writes: each table's number of rows and
+the sum of their CRCs (its *digest*)."""
 
 from __future__ import annotations
 
@@ -36,7 +39,8 @@ class FlushJob:
         slice_tombstones: int,
         reads_ahead: bool = False,
     ) -> None:
-        """With `reads_ahead`, records are loaded from disk before the job deletes them."""
+        """`slice_tombstones` is the number of records to write per pause if the buffer has a large
+        deletion. With `reads_ahead`, records are loaded from disk before the job deletes them."""
         self.environment = environment
         self.reads_ahead = reads_ahead
         self.buffer = buffer
@@ -90,7 +94,8 @@ class FlushJob:
         return sealed
 
     def _write_changes(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
-        """Delete compacted records, update all tables but the key table, and measure the size."""
+        """Delete compacted records from the key table, write the other tables' changes and the
+        totals, and measure the database's size."""
         tables = self.environment.tables
         for keys in slices(self.buffer.removed, FLUSH_SLICE_REMOVALS):
             if self.reads_ahead:  # load the pages without pausing the event loop

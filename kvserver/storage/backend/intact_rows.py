@@ -3,7 +3,9 @@
 A row is intact if its checksum is valid. `read_intact_rows` recovers as many rows as possible into
 memory, for `kvutl salvage`. `scan_table` streams one table, for a member that repairs itself.
 
-Lost records of the key table are found by their numbers (checksums.py). There are two cases:
+The records of the key table are numbered in the order in which they were written (checksums.py), so
+a gap can reveal a loss. `Totals.removed` is the highest number that a compaction has removed. It
+divides the records into two kinds:
 
 - *Recent* records have a number above `Totals.removed`. No compaction has removed any of them, so a
   gap is a loss: if record 10 follows record 7, two records were lost between them.

@@ -3,9 +3,14 @@
 The backend is used only on the event loop. It reads LMDB through one long-lived read transaction,
 which is replaced after each flush and defragmentation.
 
-A flush has three steps. `begin_flush` freezes the write buffer, which stays readable. The flush
-thread commits the buffer. `finish_flush` renews the read transaction and drops the buffer. So reads
-can find every record at all times."""
+Changes go into the *active* write buffer. A flush moves them to the file in three steps, during
+which they stay readable:
+
+1. `begin_flush` makes the active buffer the *flushing* buffer, and starts a new active buffer.
+2. The flush thread commits the flushing buffer to LMDB.
+3. `finish_flush` renews the read transaction, and drops the flushing buffer.
+
+The two buffers are *layers* over the file: their changes override the file's *stored* rows."""
 
 from __future__ import annotations
 
@@ -22,11 +27,11 @@ from kvserver.storage.backend import api
 from kvserver.storage.backend.api import (
     AppliedPosition,
     BackendSnapshot,
-    Defragmented,
+    DefragmentResult,
     Job,
     Pair,
-    Span,
-    Upcoming,
+    RecordRange,
+    UpcomingRecords,
 )
 from kvserver.storage.backend.check import check_file, has_content
 from kvserver.storage.backend.checksums import CHECKSUMS, RESTORE_HINT, checked_records, damaged
@@ -62,8 +67,10 @@ class LmdbBackend:
     def __init__(
         self, path: str, map_size_bytes: int, limits: BackendLimits = BACKEND_LIMITS
     ) -> None:
-        """Create the file, or check all of it and open it. Raises `DamagedDatabase` or another
-        `FatalError`. `map_size_bytes` is the quota plus headroom. It reserves address space, not
+        """Create the file, or check all of it and open it. Raises `DamagedDatabase` if it is
+        damaged, and another `FatalError` if it can't be opened.
+
+        `map_size_bytes` is the quota plus headroom. It reserves address space, not
         disk space or memory."""
         self._map_size_bytes = map_size_bytes
         self._limits = limits
@@ -211,8 +218,8 @@ class LmdbBackend:
         self.reads_ahead = value
         self._resident.clear()
 
-    def begin_read_ahead(self, upcoming: Upcoming) -> api.ReadAheadJob | None:
-        if not isinstance(upcoming, Span):
+    def begin_read_ahead(self, upcoming: UpcomingRecords) -> api.ReadAheadJob | None:
+        if not isinstance(upcoming, RecordRange):
             active = self._records
             flushing = self._flushing.records
             resident = self._resident
@@ -228,7 +235,7 @@ class LmdbBackend:
     def finish_read_ahead(self, job: api.ReadAheadJob) -> None:
         assert isinstance(job, ReadAheadJob)
         job.close()
-        if not isinstance(job.upcoming, Span):
+        if not isinstance(job.upcoming, RecordRange):
             self._resident.add(job.upcoming)
 
     def remove_revisions(self, revision_keys: Sequence[bytes]) -> None:
@@ -307,9 +314,9 @@ class LmdbBackend:
         assert job is self._job and isinstance(job, FlushJob) and job.is_durable
         self._environment.totals = job.totals
         if self._scrub is not None:
-            self._scrub.note(job.changes)
+            self._scrub.record_changes(job.changes)
         if self._defragmentation is not None:
-            self._defragmentation.note(job)
+            self._defragmentation.record_changes(job)
         self._renew_reader(self._environment)
         index = self._flushing.tables[META].get(CONSISTENT_INDEX)
         if index is not None:
@@ -334,21 +341,21 @@ class LmdbBackend:
         self._job = self._defragmentation
         return self._job
 
-    def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
+    def finish_defragment(self, job: Job) -> tuple[DefragmentResult, Job]:
         assert job is self._job and isinstance(job, DefragmentJob)
         self._job = None
         before = self._size_bytes
         if job.replacement is None and not job.failure:
-            return Defragmented(before, job.size_bytes, is_finished=False), CloseJob(None)
+            return DefragmentResult(before, job.size_bytes, is_finished=False), CloseJob(None)
         self._defragmentation = None
         if job.replacement is None:
-            return Defragmented(before, before, job.failure), CloseJob(None)
+            return DefragmentResult(before, before, job.failure), CloseJob(None)
         old = self._environment
         self._renew_reader(job.replacement)
         self._size_bytes = job.size_bytes
         self._size_in_use_bytes = job.size_in_use_bytes
         old.is_retired = True
-        return Defragmented(before, job.size_bytes), CloseJob(None if old.snapshots else old)
+        return DefragmentResult(before, job.size_bytes), CloseJob(None if old.snapshots else old)
 
     def adopt(self, path: str) -> Job:
         assert self._job is None
@@ -394,7 +401,7 @@ class LmdbBackend:
         if self._environment.damage is not None:
             raise self._environment.damage
 
-    def scrub_upcoming(self) -> Span | None:
+    def scrub_upcoming(self) -> RecordRange | None:
         return None if self._scrub is None else self._scrub.upcoming()
 
     def scrub(self) -> tuple[int, bool]:
@@ -411,8 +418,8 @@ class LmdbBackend:
     def open_snapshot(self) -> BackendSnapshot:
         with lmdb_errors("cannot read the backend"):
             txn = self._environment.begin_read()
-        # If a flush has committed but isn't finished, this transaction already sees its buffer,
-        # which must not be added a second time.
+        # Between a flush's commit and `finish_flush`, this transaction already sees the flushed
+        # changes. The flushing buffer must not add them a second time.
         job = self._job
         totals = self._environment.totals
         layers = [self._flushing, self._active.copy()]

@@ -1,8 +1,9 @@
 """Stores user and role names that are too long to be LMDB keys. etcd accepts such names
 (spec/bbolt.md §3.2.7), so Keydeck must be able to store them.
 
-The LMDB key of a long name is the name's first 479 bytes followed by a digest. The full name is the
-first field of the row's value. Only this module sees the shortened keys."""
+An LMDB key has at most 511 bytes. So a longer name is shortened to its first 479 bytes, followed by
+its SHA-256 (32 bytes). The full name is the first field of the row's value. Only this module sees
+the shortened keys."""
 
 from __future__ import annotations
 

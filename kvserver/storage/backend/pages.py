@@ -4,8 +4,12 @@ LMDB doesn't validate its file, so a damaged page can crash the process. This re
 and checks every offset. Unlike `lmdb.verify`, it yields the rows, checks the keys of branch pages
 against their children, and can continue after damage.
 
-The layout is that of LMDB 0.9 on 64-bit machines. Pages 0 and 1 describe the last two transactions.
-Each names two B+ trees: the free list, and the main table, which holds the roots of all others.
+The layout is that of LMDB 0.9 on 64-bit machines. Its terms are:
+
+- *Meta pages* (0 and 1) describe the last two transactions. Each names two B+ trees: the list of
+  free pages, and the *main table*, which holds the roots of all other tables.
+- A *node* is an entry of a page: a row in a *leaf* page, or a link to a child in a *branch* page.
+- *Overflow pages* hold a value that is too large for its leaf.
 """
 
 from __future__ import annotations
@@ -34,13 +38,15 @@ UNWRITTEN_PAGES_MAX: Final = 1 << 24
 pages that a transaction has allocated and freed again."""
 DEPTH_MAX: Final = 32
 NO_PAGE: Final = (1 << 64) - 1
-# Flags of pages, of nodes and of trees.
+# Flags of pages.
 BRANCH: Final = 1
 LEAF: Final = 2
 OVERFLOW: Final = 4
 META: Final = 8
+# Flags of nodes.
 LARGE_VALUE: Final = 1
 TABLE: Final = 2
+# Flags of trees.
 INTEGER_KEYS: Final = 8
 TREE_FLAGS: Final = 0x7E
 
@@ -188,7 +194,7 @@ class Pages:
     def _walk(
         self, number: int, depth: int, low: bytes, high: bytes | None
     ) -> Iterator[list[Pair]]:
-        """Yield the leaves below a page, whose keys must be in [low, high)."""
+        """Yield the leaves of the subtree at page `number`. Their keys must be in [low, high)."""
         nodes = self._read_nodes(number, BRANCH if depth > 1 else LEAF)
         keys = [key for key, _ in nodes]
         if self._tree is self.meta.free and sys.byteorder == "little":

@@ -1,7 +1,8 @@
 """Reads records in another thread, so that the event loop finds their pages in memory.
 
-LMDB maps its file into memory. A thread that touches a page which isn't there stops until the disk
-has delivered it.
+LMDB maps its file into memory. A thread that reads a page which isn't in memory blocks until the
+disk has delivered the page. This happens often if the database is larger than the memory, and on
+the event loop it would delay all requests.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from itertools import islice
 from typing import Final
 
 from kvserver.platform import system
-from kvserver.storage.backend.api import Span, Upcoming
+from kvserver.storage.backend.api import RecordRange, UpcomingRecords
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 
 RESIDENT_KEYS_MAX: Final = 50_000
@@ -29,7 +30,7 @@ class ReadAheadJob:
     """Reads records in any thread to load their pages. The event loop creates and closes the
     job."""
 
-    def __init__(self, environment: Environment, upcoming: Upcoming) -> None:
+    def __init__(self, environment: Environment, upcoming: UpcomingRecords) -> None:
         self.upcoming = upcoming
         self.page_faults = 0
         self._environment = environment
@@ -42,7 +43,7 @@ class ReadAheadJob:
         # and more jobs than that may be queued.
         with lmdb_errors("cannot read the backend"), self._environment.begin_read() as txn:
             cursor = txn.cursor()
-            if isinstance(upcoming, Span):
+            if isinstance(upcoming, RecordRange):
                 if cursor.set_range(upcoming.first):
                     for key, _ in islice(cursor.iternext(), upcoming.limit):
                         if key >= upcoming.last:

@@ -1,11 +1,13 @@
-"""Verifies all rows of the database in one pass of short steps, while flushes continue.
+"""Scrubs the database: verifies all rows while the member runs, to find damage even in rows that no
+request reads.
 
-A pass checks each row's CRC. It also compares each table's row count and sum of CRCs with the
-stored totals (checksums.py).
+A *pass* reads all rows once, in short steps between which flushes continue. It checks each row's
+CRC. It also compares each table's row count and sum of CRCs with the stored totals (checksums.py).
 
 A pass holds no transaction between its steps, because that would keep LMDB from reusing pages. So
-it copies the totals when it starts, and adjusts the copy whenever a flush changes a row that the
-pass hasn't read yet. Revisions that are appended meanwhile are left to the next pass."""
+rows can change during a pass. The pass therefore copies the totals when it starts, and adjusts the
+copy whenever a flush changes a row that the pass hasn't read yet. Revisions that are appended
+meanwhile are left to the next pass."""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from typing import Final
 
 import lmdb
 
-from kvserver.storage.backend.api import Span
+from kvserver.storage.backend.api import RecordRange
 from kvserver.storage.backend.checksums import CHECKSUMS, Tally
 from kvserver.storage.backend.environment import Environment
 from kvserver.storage.backend.flush import Change
@@ -41,14 +43,15 @@ class Scrub:
         cursor = txn.cursor(environment.tables[KEY])
         self._last_record = cursor.key() if cursor.last() else b""
 
-    def upcoming(self) -> Span | None:
+    def upcoming(self) -> RecordRange | None:
         """Return the records that the next step reads, if it reads the key table."""
         if self.tables[0] != KEY:
             return None
-        return Span(self._last_verified_key, self._last_record, self._step_rows)
+        return RecordRange(self._last_verified_key, self._last_record, self._step_rows)
 
     def step(self, environment: Environment, txn: lmdb.Transaction[bytes]) -> int:
-        """Verify the next rows, and return their number. Raises `DamagedDatabase`."""
+        """Verify the next rows, and return their number. Raises `DamagedDatabase` if a row is
+        damaged, or if a finished table doesn't match its totals."""
         table = self.tables[0]
         cursor = txn.cursor(environment.tables[table])
         has_rows = cursor.set_range(self._last_verified_key)
@@ -69,7 +72,7 @@ class Scrub:
             self._last_verified_key = b""
         return len(piece)
 
-    def note(self, changes: Iterable[Change]) -> None:
+    def record_changes(self, changes: Iterable[Change]) -> None:
         """Adjust the expected totals for a flush's changes to rows that this pass will read."""
         for table, key, rows, digest in changes:
             is_read = table == self.tables[0] and key <= self._last_verified_key

@@ -32,7 +32,8 @@ CHECKED_BYTES: Final = 128 * 1024
 def stored_rows(
     environment: Environment, txn: lmdb.Transaction[bytes], table: str, totals: Totals
 ) -> Iterator[Pair]:
-    """Yield all rows of a table in the file, verified. Raises `DamagedDatabase`."""
+    """Verify and yield all rows of a table in the file. Raises `DamagedDatabase` if a row is
+    damaged, or if the table doesn't match `totals`."""
     rows = txn.cursor(environment.tables[table]).iternext()
     pieces = bounded_slices(rows, CHECKED_ROWS, CHECKED_BYTES)
     return chain.from_iterable(checked_table(pieces, table, totals))

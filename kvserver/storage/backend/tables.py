@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 KEY: Final = "key"
-"""The table of MVCC records. It maps a revision key (8-byte main, `_`, 8-byte sub, `t` for a
-tombstone) to an encoded mvccpb.KeyValue."""
+"""The table of MVCC records. It maps a revision key to an encoded mvccpb.KeyValue. A revision key
+consists of the main revision (8 bytes), `_`, the sub revision (8 bytes), and a final `t` if the
+record is a tombstone."""
 META: Final = "meta"
 LEASE: Final = "lease"
 ALARM: Final = "alarm"

@@ -1,11 +1,12 @@
 """Holds the database changes since the last flush in memory.
 
-The event loop fills the active buffer. `begin_flush` freezes it, so the flush thread can read it
-without a lock.
+The event loop fills the *active* buffer. `begin_flush` replaces it with a new buffer. The old one
+no longer changes, so the flush thread can read it without a lock.
 
-Invariant: revision keys always ascend, so every key in LMDB is below every key of the buffer being
-flushed, and those are below every key of the active buffer. A merged scan is therefore the three
-parts one after the other.
+A *record* is one change of a key, stored under its *revision key*. Revision keys always ascend. So
+a scan needs no sorting: it reads LMDB, then the buffer being flushed, then the active buffer.
+
+The `…slices` functions split rows into short lists, so that callers can work in small steps.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ class WriteBuffer:
         return len(self.records) + len(self.removed) + rows
 
     def remove(self, revision_keys: Iterable[bytes]) -> None:
-        """Remove compacted records. Records in this buffer are dropped at once, and the others are
-        deleted from LMDB by the next flush."""
+        """Remove compacted records. Records in this buffer are dropped at once, and all other
+        records are deleted from LMDB by the next flush."""
         for key in revision_keys:
             record = self.records.pop(key, None)
             if record is None:
@@ -91,10 +92,10 @@ class WriteBuffer:
     def sorted_keys(self) -> list[bytes]:
         """Return the revision keys of the buffered records in ascending order. The list is
         cached."""
-        known = self._sorted_keys
-        if len(known) < len(self.records):
-            known.extend(islice(self.records, len(known), None))
-        return known
+        cached_keys = self._sorted_keys
+        if len(cached_keys) < len(self.records):
+            cached_keys.extend(islice(self.records, len(cached_keys), None))
+        return cached_keys
 
     def copy(self) -> WriteBuffer:
         """Return a shallow copy for a snapshot. The values are immutable and shared."""

@@ -6,15 +6,18 @@ A snapshot is a bbolt database (an *image*) followed by its SHA-256. Keydeck's o
     writer.py       writes an image from ascending pairs, in one pass and constant memory
     reader.py       reads an image and checks everything
     tables.py       the buckets of an image, from a snapshot of the backend
-    spool.py        writes an image to a temporary file, in short slices
+    spool.py        writes an image to a temporary file, in short steps
     digest.py       the SHA-256 after an image
     backup_file.py  opens a snapshot or a member's database, also one in LMDB
     status.py       hash, revision, number of records and size of an image
     importer.py     copies an image's records into a backend
     restore.py      turns a snapshot into the data directory of a new member
 
-The writer follows two rules that no reader needs: every branch page has at least two children, and
-its keys are the first keys of its children, byte for byte. etcd accepts an image that breaks these
-rules, and starts on it. But it crashes later, when a deletion makes it rebalance such a page
-(spec/bbolt.md F14).
+The writer must follow two rules, although reading works without them:
+
+- Every branch page has at least two children.
+- The keys of a branch page equal the first keys of its children.
+
+etcd starts on an image that breaks these rules. But it crashes later, when a deletion makes it
+rebalance such a page (spec/bbolt.md F14).
 """

@@ -27,8 +27,8 @@ def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
     """Open a snapshot file or a member's database. Raises `ImageError` or `FatalError` if the file
     is damaged.
 
-    With `needs_digest`, the file must end with its SHA-256. A thread verifies the digest during the
-    `with` block, so don't trust the contents until the block has ended."""
+    With `needs_digest`, the file must end with its SHA-256. A thread verifies this digest during
+    the `with` block, so don't trust the contents until the block has ended."""
     if not is_lmdb_file(path):
         with (
             open_snapshot_file(path) as file,

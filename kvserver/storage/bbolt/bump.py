@@ -1,8 +1,9 @@
 """Chooses the revision of a restored cluster (spec/bbolt.md R5).
 
-Clients may have seen later revisions than the backup has. If the restored cluster used those again,
-a watch would resume and miss changes. So a restore raises the revision, and marks all earlier ones
-as compacted. The clients then get a compaction error, and read their keys again.
+Clients may have seen later revisions than the backup has. If the restored cluster reused those
+revisions, a watch would resume and miss changes. So a restore raises (*bumps*) the revision, and
+marks all earlier revisions as compacted. The clients then get a compaction error, and read their
+keys again.
 """
 
 from __future__ import annotations
@@ -44,9 +45,10 @@ class ClockBump:
 
     def revision_after(self, backup_revision: int) -> int:
         revision = int((self.unix_seconds - REVISION_EPOCH_SECONDS) * REVISIONS_PER_SECOND)
-        # The backup's revision may be higher, e.g. after a very large --bump-revision. Then double
-        # the revision from the clock. Adding to the backup's revision instead would let a restore
-        # from an older backup start at a lower revision.
+        # The backup's revision may be higher than the clock's, e.g. after a very large
+        # --bump-revision. Then double the clock's revision until it is the higher one. Don't add to
+        # the backup's revision: a later restore from an older backup would then start at a lower
+        # revision.
         while revision <= backup_revision:
             revision *= 2
         return revision

@@ -1,7 +1,8 @@
 """Opens snapshot files and verifies their checksum (spec/bbolt.md F17).
 
-A snapshot file is a bbolt database followed by its 32-byte SHA-256. A database file copied from a
-data directory has no checksum. The file has a checksum if its size modulo 512 is 32."""
+A snapshot file is a bbolt database (the *image*) followed by its 32-byte SHA-256 (the *digest*). A
+database file copied from a data directory has no digest. An image's size is a multiple of 512, so a
+file has a digest if its size modulo 512 is 32."""
 
 from __future__ import annotations
 
@@ -81,8 +82,9 @@ def _format_like_go(data: bytes) -> str:
 
 @contextmanager
 def open_snapshot_file(path: str) -> Iterator[SnapshotFile]:
-    """Open a snapshot, or the database file of a member that is not running. Raises `OSError`,
-    `ImageError` for an invalid file, or `FatalError` if the member is running."""
+    """Open a snapshot, or the database file of a member that is not running. Raises `OSError` if
+    the file can't be read, `ImageError` for an invalid file, or `FatalError` if the member is
+    running."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if os.path.basename(path) == DATABASE_NAME:

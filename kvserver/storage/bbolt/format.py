@@ -1,13 +1,14 @@
 """The bbolt file format, version 2: definitions that the reader and the writer share
-(spec/bbolt.md §1). In this package, labels such as (F4) are rules of that page.
+(spec/bbolt.md §1). Labels such as (F4) name the rules in that document.
 
 All integers are little-endian. Page n starts at byte n * page size. Each page has a header (id,
 flags, count, overflow). `overflow` is the number of following pages that belong to this page.
 Pages 0 and 1 are meta pages. A reader uses the valid meta page with the higher transaction ID.
 
-A tree consists of branch pages and leaf pages. A branch element holds a child's first key and page
-number. A leaf element holds flags, a key and a value. If the bucket flag is set, the value is a
-bucket's header. A small bucket is *inline*: its only leaf page follows that header.
+A *bucket* is bbolt's name for a table, and is stored as a B+ tree. A tree consists of branch pages
+and leaf pages. A branch element holds a child's first key and page number. A leaf element holds
+flags, a key and a value. If the bucket flag is set, the value is a bucket's header. A small bucket
+is *inline*: its only leaf page follows that header.
 """
 
 from __future__ import annotations
@@ -69,6 +70,7 @@ class Meta(NamedTuple):
     page_bytes: int
     root: int
     high_water: int
+    """The number of pages in the database. The file may be longer."""
     txid: int
     freelist: int = NO_FREELIST
 

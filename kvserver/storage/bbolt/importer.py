@@ -1,8 +1,11 @@
 """Copies a snapshot's bbolt database into the backend of a new member (spec/bbolt.md §3.2).
 
-Tables are copied byte for byte, except for data of the old cluster (members, applied index, term,
-configuration) and the storage version, which follows the cluster version. Records that would later
-stop the server are rejected here, with a message that names them.
+Tables are copied byte for byte. Two things are left out:
+
+- the old cluster's members, applied index, term and raft configuration;
+- the storage version, which Keydeck derives from the cluster version.
+
+A record that would later stop the server is rejected here, with a message that names the record.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ class Importer:
     def run(
         self, tables: Tables, bump: Bump | None, on_flush: Callable[[], object] = lambda: None
     ) -> None:
-        """Import all tables. Raises ImageError for a record that is invalid in its table."""
+        """Import all tables, then raise the revision if `bump` is given. The caller must `flush`
+        the last rows. Raises ImageError for a record that is invalid in its table."""
         unflushed_rows = 0
         for name, slices in tables:
             for rows in slices:
@@ -82,7 +86,8 @@ class Importer:
             self._bump(bump)
 
     def add(self, name: bytes, rows: list[Pair]) -> None:
-        """Put the next rows of the table `name` into the backend's buffer. Raises ImageError."""
+        """Put the next rows of the table `name` into the backend's buffer. Raises ImageError if a
+        row is invalid."""
         table = name.decode(errors="replace")
         if table == KEY:
             self._import_records(rows)
@@ -120,7 +125,8 @@ class Importer:
                 raise ImageError(
                     f"the record of revision {main_of(revision)} is not a valid KeyValue"
                 ) from None
-            # All three must fit a signed 64-bit integer, and the version needs room to grow.
+            # Both revisions must be below 2**63, to fit a signed 64-bit integer. The version must
+            # be below 2**62, so that it has room to grow.
             if revision[0] >> 7 or create_revision >> 63 or version >> 62:
                 raise ImageError(
                     f"the record at {_short_hex(revision)} has a revision or version "
@@ -159,7 +165,7 @@ class Importer:
 
 
 def _check_row(table: str, key: bytes, value: bytes) -> None:
-    """Check that a starting member could decode a row. Raises ImageError."""
+    """Raise ImageError unless a starting member could decode the row."""
     try:
         if table in ROW_MESSAGES:
             ROW_MESSAGES[table].FromString(value)

@@ -1,8 +1,12 @@
 """Reads a bbolt database page by page, and validates every page (spec/bbolt.md §2.1).
 
+Such a database, called an *image*, is the content of a snapshot file. It consists of *buckets*
+(tables), each stored as a B+ tree. format.py describes the pages. Labels such as (F15) name the
+rules in spec/bbolt.md.
+
 A snapshot may come from an untrusted source, so every number is checked before it is used, and
-every error is an `ImageError` that names the page. Pages are read with `pread`: truncating a mapped
-file would end the process.
+every error is an `ImageError` that names the page. Pages are read with `pread` instead of `mmap`,
+because the process would crash if a mapped file were truncated.
 
 Memory use: one page per level of a tree, and one byte per page to prove that no page is used twice.
 The freelist isn't read (spec/bbolt.md §1.3).
@@ -51,11 +55,12 @@ class PageMap:
     def __init__(self, high_water: int) -> None:
         self._used = bytearray(high_water)
 
-    def mark(self, number: int, span: int) -> None:
-        """Mark `span` pages as read, from `number` on. Raises ImageError if one was read before."""
-        if self._used.find(1, number, number + span) >= 0:
+    def mark(self, number: int, page_count: int) -> None:
+        """Mark `page_count` pages as read, from `number` on. Raises ImageError if one was read
+        before."""
+        if self._used.find(1, number, number + page_count) >= 0:
             raise ImageError(f"corrupt image, page {number}: used twice")
-        self._used[number : number + span] = b"\1" * span
+        self._used[number : number + page_count] = b"\1" * page_count
 
     def fraction_read(self) -> float:
         """The share of all pages that has been read so far."""
@@ -224,8 +229,8 @@ class Bucket:
     def pages(self) -> Iterator[tuple[int, int, int]]:
         """Yield (flags, length in pages, depth) for each node of the bucket's B+ tree."""
         if self.inline is None:
-            for leaf, span, depth in self._walk(None, backwards=False):
-                yield BRANCH if leaf is None else LEAF, span, depth + 1
+            for leaf, page_count, depth in self._walk(None, backwards=False):
+                yield BRANCH if leaf is None else LEAF, page_count, depth + 1
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if the bucket doesn't contain the key."""
@@ -239,7 +244,7 @@ class Bucket:
         low = b""
         high = None
         for _ in range(DEPTH_MAX + 1):
-            page, flags, count, _span = self._image.page(number)
+            page, flags, count, _page_count = self._image.page(number)
             where = f"page {number}"
             if flags == LEAF:
                 return leaf_elements(page, count, where, low, high)
@@ -274,22 +279,22 @@ class Bucket:
         waiting: list[tuple[int, bytes, bytes | None, int]] = [(self.root_page, b"", None, 0)]
         while waiting:
             number, low, high, depth = waiting.pop()
-            page, flags, count, span = image.page(number)
-            used.mark(number, span)
+            page, flags, count, page_count = image.page(number)
+            used.mark(number, page_count)
             where = f"page {number}"
             if flags == LEAF:
-                yield leaf_elements(page, count, where, low, high), span, depth
+                yield leaf_elements(page, count, where, low, high), page_count, depth
                 continue
-            yield None, span, depth
+            yield None, page_count, depth
             if depth == DEPTH_MAX:
                 raise ImageError(f"corrupt image, {where}: the tree is too deep")
             children = branch_elements(page, count, where, low, high)
             bounds = [key for key, _ in children[1:]] + [high]
-            below = [
+            child_items = [
                 (child, key, bound, depth + 1)
                 for (key, child), bound in zip(children, bounds, strict=True)
             ]
-            waiting += below if backwards else reversed(below)
+            waiting += child_items if backwards else reversed(child_items)
 
 
 def _inline_elements(name: bytes, page: bytes) -> Leaf:

@@ -1,14 +1,14 @@
 """Restores a snapshot as the data directory of a member of a new cluster (spec/storage.md §4.6,
 spec/bbolt.md §3.5).
 
-Keys, revisions, leases, users, roles and alarms are copied. Membership, applied index, term and
-configuration are those of the new cluster: its log has one configuration change per member, all
-committed, and a raft snapshot at the last of them. If all members are restored from the same file,
-their HashKV are equal.
+Keys, revisions, leases, users, roles and alarms are copied. The members and the raft state are new:
+the log gets one committed conf change per member, and a raft snapshot at the last conf change.
+Members that are restored from the same file have the same HashKV.
 
-Everything is built in `<data-dir>/restoring`, and its `member` is renamed at the end, so an
-interrupted restore leaves no usable data directory. A separate WAL directory is written before the
-rename. If the restore stops in between, a server refuses that WAL, because it has no database.
+The files are built in the *staging* directory, `<data-dir>/restoring`. The last step moves
+`restoring/member` to `<data-dir>/member`, so an interrupted restore leaves no usable data
+directory. Only a separate WAL directory (`--wal-dir`) is written in place. If the restore then
+stops before the last step, a server refuses that WAL, because the database is missing.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class NewCluster:
 
     def members(self) -> list[Member]:
         """Return the new cluster's members sorted by ID. They are added to the raft log in this
-        order (R4)."""
+        order."""
         members = [
             Member(member_id(urls, self.token), urls, name) for name, urls in self.peer_urls.items()
         ]
@@ -92,8 +92,11 @@ def restore(
     segment_bytes: int = WAL_SEGMENT_BYTES,
     on_progress: OnProgress = lambda done, total: None,
 ) -> None:
-    """Restore a snapshot into the data directory `target`. Raises `RestoreRefused`, `ImageError`
-    for an invalid snapshot, or `OSError`; the target is then unchanged."""
+    """Restore a snapshot into the data directory `target`. If `bump` is given, it chooses a higher
+    revision for the restored cluster.
+
+    Raises `RestoreRefused` if the target is in use, `ImageError` for an invalid snapshot, and
+    `OSError` for a disk error. The target is then unchanged."""
     refuse_used_target(fs, target)
     with _locked_staging_root(fs, target) as root, ExitStack() as on_error:
         staging = _staging_layout(target, root)
@@ -234,7 +237,7 @@ def _create_wal(
     fs: FileSystem, layout: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
 ) -> None:
     """Create a WAL with one conf change that adds each member, followed by a record of the raft
-    snapshot (R4)."""
+    snapshot (spec/bbolt.md R4)."""
     members = cluster.members()
     ids = [member.id for member in members]
     metadata = WalMetadata(cluster.local_id, cluster_id(ids))

@@ -1,8 +1,11 @@
 """Writes a snapshot's bbolt database (the image) to a temporary file, in short steps.
 
-The first page of an image and the first message of a snapshot contain its size, which is only known
-at the end. Also, a slow client must not keep a read transaction open. So the image is first written
-to a file, in about the time it takes to read the database once, and streamed from there.
+An image can't be sent to a client while it is being built, for two reasons:
+
+- Its first page and the stream's first message contain its size, which is only known at the end.
+- A slow client would keep an LMDB read transaction open, which makes the database file grow.
+
+So the image is first written to a temporary *spool file*, and then streamed from that file.
 
 The event loop reads LMDB and builds pages (`step`); a thread writes them (`write`) and later reads
 them (`read`). The thread makes only two long system calls per megabyte, so neither side waits for
@@ -98,9 +101,9 @@ class SpoolFile:
     """The temporary file from which a snapshot is streamed. Only one thread may use it.
 
     A slow client can keep this file for a long time. If the disk filled up meanwhile, the member's
-    next write would fail and stop it. So a background thread watches the free space. When space is
-    low, it frees the part that was already read. If that isn't enough, it deletes the file, and
-    only the snapshot fails."""
+    next write would fail and stop the member. So a background thread watches the free space. When
+    space is low, the thread frees the part of the file that was already read. If that isn't enough,
+    it deletes the file, and only the snapshot fails."""
 
     def __init__(self, directory: str, expected_bytes: int = 0) -> None:
         """Create the file. Raises OSError, e.g. if there is no room for `expected_bytes`."""
@@ -130,7 +133,7 @@ class SpoolFile:
 
     def complete(self, metas: bytes) -> None:
         """Write the meta pages, sync the file, and start the thread that watches the free disk
-        space. Raises OSError."""
+        space. Raises OSError if writing or syncing fails."""
         self._write_at(metas, 0)
         system.sync_data(self._file.fileno())  # raises if an earlier write didn't reach the disk
         threading.Thread(target=self._watch_space, name="snapshot-space", daemon=True).start()

@@ -32,8 +32,8 @@ class Status:
 
 
 def image_status(image: Contents) -> Status:
-    """Compute the status of a snapshot's bbolt database, validating every page (S3). Raises
-    `ImageError` or `OSError`."""
+    """Compute the status of a snapshot's bbolt database, validating every page. Raises `ImageError`
+    if the database is invalid, and `OSError` if reading it or writing a temporary file fails."""
     with key_table() as keys:
         return _status(image, keys)
 

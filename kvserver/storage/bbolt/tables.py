@@ -1,8 +1,9 @@
 """Provides the content of etcd's ten bbolt buckets from the backend, for writing a snapshot file
 (spec/bbolt.md §3.1).
 
-The tables have etcd's names, keys and values and are copied. Only `storageVersion` is added, which
-etcd 3.6 requires and which follows the cluster version (spec/cluster.md §6.3).
+A *bucket* is bbolt's name for a table. The backend's tables already have etcd's names, keys and
+values, so they are copied unchanged. Only the row `storageVersion` is added, because etcd 3.6
+requires it. Its value is the cluster version (spec/cluster.md §6.3).
 """
 
 from __future__ import annotations

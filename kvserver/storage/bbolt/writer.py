@@ -1,8 +1,14 @@
 """Writes a bbolt database from sorted key-value pairs in one pass (spec/bbolt.md §2.2).
 
-Call `begin` for a bucket, `add` with its pairs, and `end`. Call `finish` after the last bucket.
-`take` returns finished pages in the order of the file. The two meta pages come first in the file,
-but are known last. The writer keeps one leaf in memory, and one branch page per level of a tree.
+The result, called an *image*, is the content of a snapshot file. Use `ImageWriter` like this:
+
+1. For each bucket (table), call `begin`, then `add` with its pairs, then `end`.
+2. Call `finish`, which returns the two meta pages.
+3. Call `take` at any time, and once after `finish`. Append the pages that it returns to the file.
+4. Write the meta pages over the zeroes at the start of the file.
+
+Each bucket's B+ tree is built from the leaves up, so the writer keeps only one leaf in memory, and
+one branch page per level. Labels such as (B4) name the rules in spec/bbolt.md.
 """
 
 from __future__ import annotations
@@ -60,14 +66,15 @@ class Pages:
         self._waiting: list[bytes] = []
 
     def write(self, flags: int, count: int, body: list[bytes]) -> int:
-        """Append a page; returns its number."""
+        """Append a page with `count` elements, and return its number. A large `body` continues in
+        the following pages."""
         used = HEADER_BYTES + sum(map(len, body))
-        span = _pages_for(used, self.page_bytes)
+        page_count = _pages_for(used, self.page_bytes)
         number = self.next
-        self.next += span
-        padding = bytes(span * self.page_bytes - used)
-        self._waiting += (HEADER.pack(number, flags, count, span - 1), *body, padding)
-        self.waiting_bytes += span * self.page_bytes
+        self.next += page_count
+        padding = bytes(page_count * self.page_bytes - used)
+        self._waiting += (HEADER.pack(number, flags, count, page_count - 1), *body, padding)
+        self.waiting_bytes += page_count * self.page_bytes
         return number
 
     def write_empty(self, count: int) -> None:
@@ -216,7 +223,7 @@ class TreeWriter:
         return b"".join((head, *self._leaf_body()))
 
     def finish(self) -> int:
-        """Write the remaining pages; returns the number of the root page."""
+        """Write the remaining pages, and return the number of the root page."""
         leaf = self._write_leaf()
         if not self._levels:
             _, root_page = leaf

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from kvserver.limits import COMPACTION_BATCH_REVISIONS, WorkLimits
 from kvserver.platform import failpoints
-from kvserver.storage.backend.api import Backend, Pair, Span
+from kvserver.storage.backend.api import Backend, Pair, RecordRange
 from kvserver.storage.backend.tables import (
     FINISHED_COMPACT_REVISION,
     META,
@@ -202,7 +202,7 @@ class CompactionJob:
             self._remove_from_backend()
         return self.is_finished
 
-    def upcoming(self) -> Span | None:
+    def upcoming(self) -> RecordRange | None:
         """Return the range of records that the next step reads, or None if it reads none."""
         return self._scan.upcoming() if self._next_key is None else None
 

@@ -8,7 +8,7 @@ from google_crc32c import extend as extend_crc
 
 from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.api import Backend, Pair, Span
+from kvserver.storage.backend.api import Backend, Pair, RecordRange
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TABLES, TERM
 from kvserver.storage.mvcc.hash_scan import HashScan, RecordFilter
 from kvserver.storage.mvcc.index import Index
@@ -58,7 +58,7 @@ class HashJob:
             self.hash = self._scan.result()
         return self.hash is not None
 
-    def upcoming(self) -> Span | None:
+    def upcoming(self) -> RecordRange | None:
         return self._scan.upcoming() if self.hash is None else None
 
     def result(self) -> Result:

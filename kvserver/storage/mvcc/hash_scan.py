@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from google_crc32c import extend as extend_crc
 
-from kvserver.storage.backend.api import Backend, Pair, Span
+from kvserver.storage.backend.api import Backend, Pair, RecordRange
 from kvserver.storage.mvcc.revision import FIRST, bound_after, is_tombstone
 
 SEED = extend_crc(0, b"key")
@@ -108,9 +108,9 @@ class HashScan:
         """Continue the scan at the revision key `key`. Skipping records makes the hash invalid."""
         self._next = key
 
-    def upcoming(self) -> Span:
+    def upcoming(self) -> RecordRange:
         """Return the span of records that the next step reads."""
-        return Span(self._next, self._bound, self._limit)
+        return RecordRange(self._next, self._bound, self._limit)
 
     def result(self) -> KVHash:
         value = self._hash if self._hash_of_all is None else self._hash_of_all

@@ -1,12 +1,15 @@
 """Snapshot files: they mark which part of the log is no longer needed (spec/storage.md §3).
 
-`<term %016x>-<index %016x>.snap` contains protobuf {1: crc, 2: data}; crc is the CRC-32C of data, a
-marshalled raftpb.Snapshot. It has raft's metadata and the membership as JSON, but no keys.
+A snapshot has raft's metadata and the membership as JSON, but no keys. Its file,
+`<term %016x>-<index %016x>.snap`, is a protobuf message {1: crc, 2: data}. `data` is an encoded
+raftpb.Snapshot, and `crc` is its CRC-32C.
 
-A file is written as `tmp-<name>`, synced and renamed, and its directory synced, so a `.snap` file
-is complete. If it can't be decoded, it is renamed to `.broken`. A member starts from the log's
-newest snapshot record with a committed index. Keydeck can start without that record's `.snap` file,
-but etcd up to 3.6 needs the file.
+A `.snap` file is always complete, because it is written as `tmp-<name>`, synced and then renamed.
+A file that can't be decoded is renamed to `*.broken`.
+
+Each snapshot also has a record in the WAL. A member starts from the newest such record whose index
+is committed. Keydeck can start without that record's `.snap` file, but etcd up to 3.6 needs the
+file.
 
 `<index %016x>.snap.db` is a database received from the leader that hasn't been installed.
 """

@@ -1,4 +1,7 @@
-"""Saves, lists, loads and deletes the raft snapshot files of a member."""
+"""Saves, lists, loads and deletes the raft snapshot files of a member.
+
+A `.snap` file has a snapshot's index, term and membership, but no keys. A `.snap.db` file is a
+database that was received with a snapshot from the leader, and hasn't been installed."""
 
 from __future__ import annotations
 
@@ -117,7 +120,8 @@ class Snapshotter:
             self._log.warn("renamed a corrupted snap file", path=path, copy=path + ".broken")
 
     def purge(self, keep: int) -> list[str]:
-        """Delete `.snap` and `.snap.db` files beyond the `keep` newest of each; 0 keeps all."""
+        """Delete all but the `keep` newest `.snap` files, and likewise the `.snap.db` files (0
+        keeps all). Return the deleted paths."""
         if keep == 0:
             return []
         obsolete = [str(file) for file in self.files()[keep:]]
@@ -126,7 +130,8 @@ class Snapshotter:
         return self._delete(obsolete)
 
     def release_databases(self, index: int) -> list[str]:
-        """Delete the unused databases that were received with snapshots older than `index`."""
+        """Delete the unused databases that were received with snapshots older than `index`. Return
+        their paths."""
         obsolete = []
         for name in self._fs.listdir(self._directory):
             match = _SNAP_DB.fullmatch(name)

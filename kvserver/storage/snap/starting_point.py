@@ -1,4 +1,12 @@
-"""Finds the newest valid snapshot and the log after it, from which a member restarts."""
+"""Finds the point from which a member restarts: the newest committed raft snapshot, and the log
+after it.
+
+A snapshot is stored in two steps: first as a `.snap` file, then as a *snapshot record* in the WAL.
+After a crash, the files and the records may disagree. The records then decide which snapshot is
+used.
+
+The parameter `synced` is a position up to which the WAL is known to have been durable
+(wal/end_file.py)."""
 
 from __future__ import annotations
 
@@ -33,10 +41,10 @@ class StoredLog:
     def commit_index(self) -> int:
         """The last index that is known to be committed.
 
-        This can be higher than the stored commit index, because a torn write can keep entries but
-        lose the commit index that followed them. The member would then start with a list of voters
-        that is several changes old. If it was the only voter in that list, it could elect itself
-        while the cluster has another leader.
+        This can be higher than the stored commit index, because a crash can keep entries but lose
+        the commit index that was written after them. With the stored index, the member could start
+        with an outdated list of voters. As the only voter in that list, it could elect itself while
+        the cluster has another leader.
 
         A leader appends a conf change only after it has applied the previous one. So all conf
         changes but the last are committed. This doesn't hold for the first entries of a new cluster
@@ -94,7 +102,8 @@ def open_starting_point(
     log: Logger = NULL_LOGGER,
 ) -> StartingPoint:
     """Open the WAL at its newest committed snapshot record, or at its beginning if there is none
-    (spec/storage.md §1). Raises `WalError`, also if the WAL ends before `synced`.
+    (spec/storage.md §1). Raises `WalError` if the WAL is locked, is damaged, or ends before
+    `synced`.
 
     If the record's `.snap` file is missing, the returned snapshot has empty `data`. A `.snap` file
     without a WAL record is ignored, because a crash left it behind. No file is changed until the
@@ -155,16 +164,16 @@ def _find_record(fs: FileSystem, directory: str) -> SnapshotRecord | None:
     from index 100 would start in segment 2. It would miss the record, and report the WAL as
     damaged."""
     commit = 0
-    later_index = _ABOVE_ALL_INDEXES
+    later_segments_start = _ABOVE_ALL_INDEXES
     names, _ = list_segments(fs, directory)
     for name in reversed(names):
         reader = LogReader((_ABOVE_ALL_INDEXES, None))  # collects no entries
         reader.read_file(fs, os.path.join(directory, str(name)), is_last=name is names[-1])
         commit = max(commit, reader.contents.hard_state.commit)
-        record = _newest_committed(reader.contents.snapshots, min(commit, later_index - 1))
+        record = _newest_committed(reader.contents.snapshots, min(commit, later_segments_start - 1))
         if record is not None:
             return record
-        later_index = min(later_index, name.first_index)
+        later_segments_start = min(later_segments_start, name.first_index)
     return None
 
 

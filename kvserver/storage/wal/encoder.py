@@ -1,8 +1,9 @@
 """Encodes WAL records on the event loop, and decides their file offsets and when to start a new
 segment.
 
-The encoder never touches a file. Each call returns one `AppendBatch`, and batches must be written
-in that order. A batch can be encoded while earlier ones still wait for the disk."""
+The encoder never touches a file. Each call returns an `AppendBatch`: bytes and their offset in the
+current segment (WAL file). The WAL thread must write the batches in the order of the calls. A batch
+can be encoded while earlier ones still wait for the disk."""
 
 from __future__ import annotations
 
@@ -105,7 +106,7 @@ class WalEncoder:
 
     @property
     def end(self) -> tuple[int, int, HardState]:
-        """Return the segment and the offset of the next batch, and the latest hard state."""
+        """The next batch's segment number and offset, and the latest hard state."""
         return self._sequence, self._offset, self._hard_state
 
     def _cut(self) -> Cut:

@@ -29,13 +29,15 @@ _NUMBERS = Struct("<4Q")
 
 
 class WalEnd(NamedTuple):
-    """A position up to which the WAL is durable, and the member's raft term there."""
+    """A position up to which the WAL is durable, and the member's raft term there. `sequence` is
+    the number of a segment, and `offset` counts bytes in that segment."""
 
     sequence: int
     offset: int
     term: int
     lost_term: int
-    """A copy of `MemberRecord.lost_term`, which must survive the loss of any one file."""
+    """The term in which this member last discarded its log, or 0. It is also in `MemberRecord`,
+    because it must survive the loss of any one file."""
 
     def encode(self) -> bytes:
         data = _NUMBERS.pack(*self)
@@ -67,6 +69,7 @@ class EndFile:
         self._lost_term = lost_term
         self._handle: int | None = None
         self._synced: tuple[int, int, int] | None = None
+        """The segment number, term and vote at the last sync of the file."""
 
     def record(self, sequence: int, offset: int, hard_state: HardState) -> None:
         """Record that the WAL is durable up to `offset` of the segment `sequence`."""

@@ -1,4 +1,4 @@
-"""The errors of the WAL. Unless startup recovers from one, it stops the member."""
+"""The errors of the WAL. Each stops the member, unless the startup code can repair its cause."""
 
 from __future__ import annotations
 

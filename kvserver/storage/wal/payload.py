@@ -42,7 +42,7 @@ def encode_metadata(metadata: WalMetadata) -> bytes:
 
 
 def decode_metadata(data: bytes) -> WalMetadata:
-    """Decode the data of a metadata record. Raises `WalError`."""
+    """Decode the data of a metadata record. Raises `WalError` if it is malformed."""
     try:
         message = legacy_pb2.Metadata.FromString(data)
     except DecodeError:
@@ -58,6 +58,7 @@ def decode_hard_state(data: bytes) -> HardState:
 def entry_value(message: raft_pb2.Entry, data: bytes) -> Entry:
     """Convert `message`, parsed from `data`, to an Entry. An unknown type raises ValueError."""
     kind = message.Type
+    # Protobuf reads an unknown enum value as 0, so look at the encoded type too.
     if not kind and entry_type_of(data):
         raise ValueError(f"unknown entry type {entry_type_of(data)}")
     return Entry(message.Index, message.Term, ENTRY_TYPES[kind], message.Data)

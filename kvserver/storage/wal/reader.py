@@ -1,9 +1,13 @@
 """Parses WAL segments, verifies their CRCs, and returns the raft entries and state in them.
 
-`SegmentReader` turns one segment's bytes into records and classifies damage (spec/storage.md §2.5):
-*torn* is what a crash can leave at the end of the last segment, anything else is corruption.
-`LogReader` folds the records into entries, hard state and snapshots (spec/storage.md §2.4). The
-server and all tools read a WAL with its method `read_files`, which changes and locks nothing.
+The server and all tools read a WAL with `LogReader.read_files`, which changes and locks nothing
+(spec/storage.md §2.4). It passes each segment's *image*, the whole content of the file, to a
+`SegmentReader`, which splits it into records.
+
+A bad record is one of two kinds (spec/storage.md §2.5):
+
+- *Torn*: a crash left the record incomplete, at the end of the last segment. It can be cut off.
+- *Corrupt*: any other damage. The WAL can't be used.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ class SegmentReader:
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
         """Yield (type, data) for each record and check its CRC. Stops at the unwritten part. Raises
-        `WalTorn` or `WalCorrupt`."""
+        `WalTorn` at a record that a crash left incomplete, and `WalCorrupt` at any other damage."""
         image = self._image
         size = len(self._image)
         while self.offset + FRAME_LENGTH_BYTES <= size:
@@ -120,10 +124,10 @@ class SegmentReader:
         """Whether the record at the offsets [start, end) has a disk sector that was never written
         because of a crash. Such a sector is recognised by its zero bytes."""
         while start < end:
-            border = (start // SECTOR_BYTES + 1) * SECTOR_BYTES
-            if not self._image[start:border].strip(b"\0"):
+            sector_end = (start // SECTOR_BYTES + 1) * SECTOR_BYTES
+            if not self._image[start:sector_end].strip(b"\0"):
                 return True
-            start = border
+            start = sector_end
         return False
 
 
@@ -158,8 +162,9 @@ class LogReader:
     def read_files(self, fs: FileSystem, directory: str, synced: WalEnd | None) -> WalContents:
         """Read the WAL in `directory`. `synced` is a position that is known to have been durable.
 
-        Raises `WalDamaged`; `contents` then has the records before the damage. Raises `OSError` if
-        reading fails for another reason than damage."""
+        Raises `WalDamaged` if the WAL is corrupt or ends before `synced`; `contents` then has the
+        records before the damage. Raises `OSError` if reading fails for another reason than
+        damage."""
         all_segments, _ = list_segments(fs, directory)
         segments = select_from(all_segments, self._at_index, directory)
         for name in segments:
@@ -174,7 +179,8 @@ class LogReader:
         return contents
 
     def read_file(self, fs: FileSystem, path: str, *, is_last: bool) -> None:
-        """Read one segment. Raises `WalDamaged` or `OSError`."""
+        """Read one segment, and set `torn` if it ends with an incomplete record. Raises
+        `WalDamaged` if it is corrupt or has a bad sector, and `OSError` for other read errors."""
         try:
             self.read(path, fs.read_file(path), is_last=is_last)
         except OSError as error:
@@ -188,7 +194,8 @@ class LogReader:
             self.torn = torn.with_traceback(None)
 
     def read(self, path: str, image: bytes, *, is_last: bool) -> None:
-        """Collect the records in `image`, a segment's content. Raises `WalTorn` or `WalDamaged`."""
+        """Collect the records in `image`, a segment's content. Raises `WalTorn` if a crash left the
+        last record incomplete, and `WalDamaged` for any other damage."""
         self.image = image
         segment = SegmentReader(path, image, self.crc, is_last=is_last)
         try:
@@ -220,9 +227,10 @@ class LogReader:
                 # The entry is covered by the snapshot, like most entries after a restart. Not
                 # creating an `Entry` halves the time to read it.
                 #
-                # Unlike in etcd, it still replaces all later entries. Otherwise a restart could
-                # bring back the uncommitted entries of an old leader. The member would then vote
-                # with their old term, and acknowledged writes could be lost (spec/storage.md §2.4).
+                # Unlike in etcd, such an entry still replaces all entries with a higher index.
+                # Otherwise a restart could bring back the uncommitted entries of an old leader. The
+                # member would then vote with their old term, and acknowledged writes could be lost
+                # (spec/storage.md §2.4).
                 self.contents.entries.clear()
                 return
             entry = entry_value(message, data)
@@ -240,7 +248,7 @@ class LogReader:
             reason = f"wal: slice bounds out of range: entry {index} follows {last}"
             raise WalCorrupt(reason, segment.path, segment.offset)
         else:
-            # A new leader's entry replaces what an old one left, and everything after it.
+            # A new leader's entry replaces the old entry at its index, and all later entries.
             del entries[position:]
             entries.append(entry)
         if position and entries[position - 1].term > entry.term:

@@ -1,5 +1,8 @@
-"""Names, lists, creates, repairs and deletes WAL segments:
-`<sequence %016x>-<first index %016x>.wal` (spec/storage.md §2.2)."""
+"""Names, lists, creates, repairs and deletes segments, the files of which the WAL consists.
+
+A segment is named `<sequence %016x>-<first index %016x>.wal`, where `sequence` numbers the segments
+from 0 (spec/storage.md §2.2). A member locks each segment that it still needs, and only unlocked
+segments are deleted."""
 
 from __future__ import annotations
 
@@ -51,15 +54,15 @@ def parse_name(name: str) -> SegmentName | None:
 def list_segments(fs: FileSystem, directory: str) -> tuple[list[SegmentName], list[str]]:
     """Return the segments of a directory in order, and the names of unknown files in it."""
     segments: list[SegmentName] = []
-    foreign: list[str] = []
+    unknown_names: list[str] = []
     for name in fs.listdir(directory):
         segment = parse_name(name)
         if segment is not None:
             segments.append(segment)
         elif name not in (*NEXT_NAMES, LOST_AND_FOUND) and not name.endswith(KEPT_SUFFIXES):
-            foreign.append(name)
+            unknown_names.append(name)
     segments.sort(key=lambda segment: segment.sequence)
-    return segments, foreign
+    return segments, unknown_names
 
 
 def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
@@ -153,7 +156,8 @@ def purge_segments(fs: FileSystem, directory: str, keep: int) -> list[str]:
 
 
 def repair_tail(fs: FileSystem, path: str, handle: int, good_bytes: int) -> None:
-    """Truncate a torn record, and keep a copy of the original file (spec/storage.md §2.5)."""
+    """Cut off an incomplete last record by truncating the segment to `good_bytes`. Keep a copy of
+    the original file as `*.broken` (spec/storage.md §2.5)."""
     write_file(fs, path + ".broken", fs.read_file(path))
     fs.truncate(handle, good_bytes)
     fs.sync(handle)
@@ -162,7 +166,8 @@ def repair_tail(fs: FileSystem, path: str, handle: int, good_bytes: int) -> None
 def clear_tail(
     fs: FileSystem, handle: int, image: bytes, good_bytes: int, segment_bytes: int
 ) -> None:
-    """Zero everything after the last good record.
+    """Zero a segment from `good_bytes`, the end of its last intact record. `image` is the segment's
+    current content.
 
     A crash can lose the first sector of a write but keep later ones. If those bytes stayed, they
     would follow the next appended records, and the next start would try to read them as records

@@ -1,9 +1,12 @@
 """The public interface of the write-ahead log. A member creates or opens the WAL, reads it once,
 and then appends to it.
 
-The event loop calls `encode` and `encode_snapshot`; the WAL thread calls `write`, `release_to` and
-`close`. Only batches are passed between the two. `create`, `open` and `read_all` run before there
-are threads.
+Appending has two steps: the event loop encodes records into a *batch* of bytes, and the WAL thread
+writes that batch. Each method belongs to one thread:
+
+- before the WAL thread starts: `create`, `open` and `read_all`;
+- the event loop: `encode` and `encode_snapshot`;
+- the WAL thread: `write`, `release_to` and `close`.
 """
 
 from __future__ import annotations
@@ -71,20 +74,23 @@ class Wal:
     ) -> Wal:
         """Create a WAL in `directory`. The first segment is written under a temporary name and then
         renamed (spec/storage.md §1). The directory isn't renamed, because it may be a mount
-        point. Raises `WalExists` if the directory is in use, or `OSError`."""
+        point.
+
+        Raises `WalExists` if the directory has a WAL, or has unknown files and `allows_other_files`
+        is false. Raises `OSError` if writing fails."""
         if has_segments(fs, directory):
             raise WalExists(f"wal: {directory!r} already holds a log")
         _make_empty_directory(fs, directory, allows_other_files)
         name = SegmentName(0, 0)
-        building = os.path.join(directory, NEXT_NAMES[0])
-        handle = create_segment(fs, building, segment_bytes)
+        temporary_path = os.path.join(directory, NEXT_NAMES[0])
+        handle = create_segment(fs, temporary_path, segment_bytes)
         head, crc = segment_head(0, metadata)
         frame, crc = encode_record(
             RecordType.SNAPSHOT, encode_snapshot_record(SnapshotRecord(0, 0)), crc
         )
         fs.write(handle, head + frame, 0, sync=False)
         fs.sync(handle)
-        fs.rename(building, os.path.join(directory, str(name)))
+        fs.rename(temporary_path, os.path.join(directory, str(name)))
         fs.sync_dir(directory)
         fs.sync_dir(os.path.dirname(os.path.abspath(directory)))
         wal = cls(fs, directory, [(name, handle)], segment_bytes, log, (0, 0))
@@ -103,10 +109,11 @@ class Wal:
     ) -> Wal:
         """Open and lock the segments that hold the entries after the snapshot `at` (index,
         term). `read_all` or `resume` must follow before anything is appended. Raises
-        `WalFileNotFound` or `WalLocked`."""
+        `WalFileNotFound` if a segment is missing, and `WalLocked` if another process uses the
+        WAL."""
         snapshot_index, _term = at
-        segments, foreign = list_segments(fs, directory)
-        for name in foreign:
+        segments, unknown_names = list_segments(fs, directory)
+        for name in unknown_names:
             log.warn("ignored file in WAL directory", path=os.path.join(directory, name))
         locked: list[tuple[SegmentName, int]] = []
         try:
@@ -133,7 +140,7 @@ class Wal:
 
     def resume(self, reader: LogReader) -> None:
         """Repair the end of the WAL, and prepare to append to it. `reader` must have read the WAL
-        from the snapshot that was passed to `open`. Raises `OSError`."""
+        from the snapshot that was passed to `open`. Raises `OSError` if writing fails."""
         snapshot_index, _term = self._at
         name, handle = self._segments[-1]
         contents = reader.contents
@@ -197,8 +204,8 @@ class Wal:
     # -- appending: the WAL thread
 
     def write(self, batch: AppendBatch) -> None:
-        """Write one batch, and sync it if `must_sync` is set. Raises `WalWriteFailed`; all later
-        writes then fail too."""
+        """Write one batch, and sync it if `must_sync` is set. Raises `WalWriteFailed` on a disk
+        error; all later writes then fail too."""
         self._writer.write(batch)
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:

@@ -1,13 +1,14 @@
 """Writes batches to WAL segments, in the WAL thread. No other code appends to segments.
 
-Invariants:
+A *batch* is a group of encoded records with their file offset (encoder.py). These rules hold:
+
 - Batches are written in the order they were encoded, each at its own offset.
 - When `write` returns from a batch with `must_sync`, that batch *and everything before it* is
   durable. The system call that writes and syncs covers only the bytes that it is given. A power
   failure could therefore leave a hole where an earlier, unsynced batch was, and the log would end
   at that hole. So unsynced bytes are written again, in front of the next batch that syncs.
-- The end file, if there is one, is written after the sync that it records. In the other order, a
-  crash in between would make an intact WAL look truncated.
+- The *end file* stores how far the WAL is synced (end_file.py). It is written after the sync.
+  Otherwise, a crash between the two steps would make an intact WAL look truncated.
 - After an error, nothing more is written. The kernel may drop the data of a failed sync, so a retry
   could succeed although the data is lost. Only a failed preallocation of the next segment is tried
   again, when that segment is needed.
@@ -53,7 +54,7 @@ class SegmentWriter:
         self._unsynced = b""
         self._has_failed = False
         self._next: tuple[str, int] | None = None
-        self._next_turn = 0
+        self._next_name_index = 0
         self._end_file: EndFile | None = None
 
     def record_end_in(self, end_file: EndFile, end: tuple[int, int, HardState]) -> None:
@@ -65,7 +66,7 @@ class SegmentWriter:
 
     def write(self, batch: AppendBatch) -> None:
         """Write one batch and sync it if required. Start the next segment if the batch has a
-        `Cut`. Raises `WalWriteFailed`."""
+        `Cut`. Raises `WalWriteFailed` if this write or an earlier one has failed."""
         if self._has_failed:
             raise WalWriteFailed("wal: cannot write, because an earlier write or sync failed")
         try:
@@ -136,11 +137,11 @@ class SegmentWriter:
             )
 
     def _create_next(self) -> tuple[str, int]:
-        path = os.path.join(self._directory, NEXT_NAMES[self._next_turn])
+        path = os.path.join(self._directory, NEXT_NAMES[self._next_name_index])
         with contextlib.suppress(FileNotFoundError):
             self._fs.unlink(path)
         handle = create_segment(self._fs, path, self._segment_bytes)
-        self._next_turn ^= 1
+        self._next_name_index ^= 1
         return path, handle
 
     def release_to(self, index: int) -> int:

@@ -11,7 +11,7 @@ import pytest
 
 from kvserver.member.disk import read_ahead
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.api import Span
+from kvserver.storage.backend.api import RecordRange
 from kvserver.storage.backend.read_ahead import ReadAheadJob
 from tests.support.members.in_process import Member, running
 
@@ -93,9 +93,12 @@ async def test_prefetching_records_does_not_change_responses(tmp_path: Path, dis
         assert not disk.jobs
         await disk.read(member)
         assert await answers(member) == expected
-        assert any(isinstance(job.upcoming, Span) for job in disk.jobs)
+        assert any(isinstance(job.upcoming, RecordRange) for job in disk.jobs)
         read = {
-            key for job in disk.jobs if not isinstance(job.upcoming, Span) for key in job.upcoming
+            key
+            for job in disk.jobs
+            if not isinstance(job.upcoming, RecordRange)
+            for key in job.upcoming
         }
         assert len(read) == KEYS
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from kvserver.storage.backend.api import NO_PAUSE, Backend, Defragmented
+from kvserver.storage.backend.api import NO_PAUSE, Backend, DefragmentResult
 from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.support.storage.memory_backend import MemoryBackend
 
@@ -75,7 +75,7 @@ def file_size_limit(size_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, old)
 
 
-def defragment(backend: LmdbBackend) -> Defragmented:
+def defragment(backend: LmdbBackend) -> DefragmentResult:
     job = backend.begin_defragment()
     assert job is not None
     job.run(NO_PAUSE)

@@ -15,7 +15,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.limits import BackendLimits
-from kvserver.storage.backend.api import NO_PAUSE, Defragmented, Pair
+from kvserver.storage.backend.api import NO_PAUSE, DefragmentResult, Pair
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -175,7 +175,7 @@ def test_compaction_reduces_the_used_size_and_defragmentation_reduces_the_file_s
     assert backend.size_in_use_bytes < full * 0.2
     in_use, allocated = backend.size_in_use_bytes, backend.size_bytes
     result = defragment(backend)
-    assert result == Defragmented(allocated, backend.size_bytes)
+    assert result == DefragmentResult(allocated, backend.size_bytes)
     assert in_use * 0.9 < backend.size_in_use_bytes <= backend.size_bytes < in_use * 1.05
     assert (tmp_path / "db").stat().st_size == backend.size_bytes
     assert sorted(os.listdir(tmp_path)) == ["db", "db-lock"]
@@ -288,7 +288,7 @@ def test_defragmentation_in_steps_keeps_what_is_flushed_between_them(
         flush(backend)
 
     change(100)
-    results: list[Defragmented] = []
+    results: list[DefragmentResult] = []
     while not (results and results[-1].is_finished):
         change(5)
         job = backend.begin_defragment()

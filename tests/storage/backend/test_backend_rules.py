@@ -6,7 +6,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2
-from kvserver.storage.backend.api import NO_PAUSE, AppliedPosition, Backend, Defragmented
+from kvserver.storage.backend.api import NO_PAUSE, AppliedPosition, Backend, DefragmentResult
 from tests.storage.backend.backends import Subject, fill, flush, revision_key
 
 EVERYTHING = (b"", b"\xff", 10**9)
@@ -390,7 +390,7 @@ def test_defragmentation_changes_no_contents(subject: Subject) -> None:
     job.run(NO_PAUSE)
     result, close_old = backend.finish_defragment(job)
     close_old.run(NO_PAUSE)
-    assert isinstance(result, Defragmented) and not result.failure
+    assert isinstance(result, DefragmentResult) and not result.failure
     assert mains(backend.scan(*EVERYTHING)) == list(range(1, 61))
     assert flush(backend) == 60
     subject.crash()

@@ -14,12 +14,12 @@ from kvserver.platform import failpoints
 from kvserver.storage.backend.api import (
     AppliedPosition,
     BackendSnapshot,
-    Defragmented,
+    DefragmentResult,
     Job,
     Pair,
     Pause,
     ReadAheadJob,
-    Upcoming,
+    UpcomingRecords,
 )
 from kvserver.storage.backend.tables import (
     CONF_STATE,
@@ -153,7 +153,7 @@ class MemoryBackend:
     def set_reads_ahead(self, value: bool) -> None:
         self.reads_ahead = value
 
-    def begin_read_ahead(self, upcoming: Upcoming) -> None:
+    def begin_read_ahead(self, upcoming: UpcomingRecords) -> None:
         """Return no job, because all records are in memory."""
 
     def finish_read_ahead(self, job: ReadAheadJob) -> None:
@@ -267,12 +267,12 @@ class MemoryBackend:
         self._job = _DefragmentJob()
         return self._job
 
-    def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
+    def finish_defragment(self, job: Job) -> tuple[DefragmentResult, Job]:
         assert job is self._job
         self._job = None
         self._steps += 1
         is_finished = self._steps % DEFRAGMENT_STEPS == 0
-        return Defragmented(self.size_bytes, self.size_bytes, "", is_finished), _IdleJob()
+        return DefragmentResult(self.size_bytes, self.size_bytes, "", is_finished), _IdleJob()
 
     def check(self, path: str) -> None:
         """Do nothing, because there are no files."""
