@@ -1,4 +1,7 @@
-"""Checks whether a user may do what a request asks for (spec/auth.md §3, "Order of checks")."""
+"""Checks whether a user may do what a request asks for (spec/auth.md §3, "Order of checks").
+
+An admin is a user with the role root. A token is outdated if it carries an older auth revision than
+the auth store, which means that users or roles have changed since the user was authenticated."""
 
 from __future__ import annotations
 
@@ -54,8 +57,10 @@ class Checker:
                 raise errors.PermissionDenied
 
     def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
-        """Return at most two of a lease's keys. Checking the user's permission for these keys gives
-        the same result as checking all of the lease's keys."""
+        """Return at most two of a lease's keys, so that a large lease is checked quickly.
+
+        The result includes the first key that the user can't read and the first key that the user
+        can't write, if such keys exist. Checking these is equivalent to checking all keys."""
         keys = self._lease_keys(lease_id)
         if len(keys) <= 2:
             return keys

@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 
 class Identity(NamedTuple):
-    """A user name and the auth store's revision when the user was authenticated (spec/auth.md
-    §2)."""
+    """A user name, and the auth revision at which the user was authenticated. The auth revision is
+    a counter that grows with every change to users or roles (spec/auth.md §2)."""
 
     username: str
     revision: int

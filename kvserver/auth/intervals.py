@@ -1,4 +1,5 @@
-"""A set of keys, built from (key, range_end) pairs as requests contain them (spec/auth.md §1).
+"""The set of keys that a user may read, or may write. It is built from the (key, range_end) pairs
+of the user's permissions (spec/auth.md §1).
 
 Intervals that touch or overlap are merged. So a user may access a range that no single permission
 covers, if several permissions cover it together (spec/auth.md §4).
@@ -24,6 +25,7 @@ class Intervals:
         self._firsts: list[bytes] = []
         self._ends: list[bytes] = []
         self._open_from: bytes | None = None
+        """The first key of the range that has no upper bound, if there is such a range."""
         for first, end in sorted(ranges):
             if not first:
                 continue

@@ -1,10 +1,12 @@
-"""Reproduces etcd's permission check for a range whose end isn't after its first key (spec/auth.md
-§4).
+"""Reproduces etcd's permission check for an inverted range (spec/auth.md §4).
 
-Such a range has no keys, but the check decides whether the rest of a transaction is applied. etcd
-stores a user's permissions in a red-black tree, and searches it for a permission that contains the
-range's first key. The search skips some subtrees, so its result depends on the tree's shape. This
-module therefore builds the same tree.
+A range is inverted if its end isn't after its first key, for example ["b", "a"). It contains no
+keys. The check still matters, because a denied range makes its whole transaction fail, and Keydeck
+and etcd members of one cluster must agree on that.
+
+etcd stores a user's permissions in a red-black tree, and searches the tree for a permission that
+contains the range's first key. The search skips some subtrees, so its result depends on the tree's
+shape. This module therefore builds the same tree.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ class GrantTree:
             self._root.is_red = False
 
     def allows(self, key: bytes, range_end: bytes) -> bool:
+        """Whether etcd's search finds a permission for the inverted range [key, range_end)."""
         first = (False, key)
         end = (False, range_end)
         pending = [self._root]

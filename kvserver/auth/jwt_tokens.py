@@ -53,7 +53,8 @@ class JwtTokens:
         self._ttl_seconds = ttl_seconds
         self._wall = wall
         self._jwt = jwt.PyJWT(options=_SIGNATURE_ONLY)
-        self._checked: dict[str, tuple[Identity, float]] = {}
+        self._verified_tokens: dict[str, tuple[Identity, float]] = {}
+        """A cache of each token's identity and expiry, to avoid a signature check per request."""
 
     def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
         """Return "", because JWTs aren't stored. `sign` creates the token instead."""
@@ -70,13 +71,13 @@ class JwtTokens:
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
         """Return the token's identity. Raises `InvalidAuthToken` if the token is invalid or
         expired, and `RevisionAhead` if it was issued after the auth revision `revision`."""
-        checked = self._checked.get(token)
-        if checked is None:
-            checked = self._verify(token)
-            if len(self._checked) >= JWT_CACHE_TOKENS_MAX:
-                self._checked.clear()
-            self._checked[token] = checked  # a signature is checked once, not for every request
-        identity, expires = checked
+        cached = self._verified_tokens.get(token)
+        if cached is None:
+            cached = self._verify(token)
+            if len(self._verified_tokens) >= JWT_CACHE_TOKENS_MAX:
+                self._verified_tokens.clear()
+            self._verified_tokens[token] = cached
+        identity, expires = cached
         if expires <= self._wall():
             raise errors.InvalidAuthToken
         if identity.revision > revision:
@@ -84,6 +85,7 @@ class JwtTokens:
         return identity
 
     def _verify(self, token: str) -> tuple[Identity, float]:
+        """Verify the token's signature, and return its identity and its expiry in Unix seconds."""
         try:
             # Verify the signature first. PyJWT parses a token before it verifies it, so a large
             # forged token would block the event loop.
@@ -111,6 +113,8 @@ class JwtTokens:
 
 
 def _numeric_claim(claims: Any, name: str) -> float:
+    """Return a claim's value. Raises `InvalidAuthToken` if it is missing, isn't a number, or is NaN
+    or so large that it may not fit in a float."""
     value = claims.get(name)
     if not isinstance(value, int | float) or isinstance(value, bool) or not abs(value) < 1e300:
         raise errors.InvalidAuthToken
@@ -118,7 +122,10 @@ def _numeric_claim(claims: Any, name: str) -> float:
 
 
 def load_keys(method: str, private: bytes, public: bytes) -> tuple[Any, Any]:
-    """Parse the key files' contents into (sign key or None, verify key). Raises `FatalError`."""
+    """Parse the contents of the key files for a signing method such as RS256. Return (sign key,
+    verify key); the sign key is None if `private` is empty.
+
+    Raises `FatalError` if a required key is missing or invalid, or if the keys aren't a pair."""
     is_secret = method.startswith("HS")
     if not private and (is_secret or not public):
         raise errors.FatalError("auth: missing key data")

@@ -23,7 +23,7 @@ class MethodAccess(Enum):
     ADMIN = "a user with role root, checked before the handler"
     REQUEST = "checked by the handler, depending on the request"
     APPLY = "checked when the entry is applied, by the identity in its header"
-    INNER = "checked by the calls that it makes for the caller"
+    INNER = "checked by the KV and Lease calls that the handler makes as the caller"
 
 
 METHOD_ACCESS: dict[str, MethodAccess] = {

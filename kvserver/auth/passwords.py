@@ -20,7 +20,7 @@ class PasswordTooLong(RequestError):
 
 
 def hash_password(password: str, cost: int) -> bytes:
-    """Return the bcrypt hash of a password. Raises `PasswordTooLong`."""
+    """Return the bcrypt hash of a password. Raises `PasswordTooLong` above 72 bytes."""
     encoded = password.encode("utf-8", "surrogateescape")
     if len(encoded) > PASSWORD_BYTES_MAX:
         raise PasswordTooLong

@@ -1,8 +1,11 @@
 """Sorts a role's permissions exactly as etcd does after a grant (spec/auth.md §4).
 
-etcd appends the new permission and sorts by key with Go's pattern-defeating quicksort, which isn't
-stable. A later grant can only change the first permission with its key, so the order of equal keys
-decides what users may do. That order must therefore be the same as in etcd.
+A role can have several permissions that start at the same key, such as [a, b) and [a, c). A new
+grant for that key can replace only the first of them. Their order therefore affects what users may
+do, and must be the same in Keydeck and etcd.
+
+etcd appends the new permission and sorts by key with Go's quicksort (pdqsort), which may reorder
+equal keys. This module reproduces that reordering.
 """
 
 from __future__ import annotations

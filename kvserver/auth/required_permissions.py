@@ -41,11 +41,11 @@ def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[Requir
             yield READ, request.key, request.range_end
     elif kind is rpc_pb2.TxnRequest:
         txns = [request]
-        leases: set[int] = set()
+        checked_leases: set[int] = set()
 
         def unchecked_keys(lease_id: int) -> Sequence[bytes]:
-            is_checked = lease_id in leases
-            leases.add(lease_id)
+            is_checked = lease_id in checked_leases
+            checked_leases.add(lease_id)
             return () if is_checked else lease_keys(lease_id)
 
         # Nested transactions are appended to `txns` during this loop, because recursion would

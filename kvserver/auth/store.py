@@ -1,9 +1,13 @@
 """The auth store: users, roles, the enabled flag and the auth revision (spec/auth.md §1, §2, §4).
 
+The auth revision is a counter that grows with every change to users or roles. Credentials with an
+older revision are outdated.
+
 The store changes only when a Raft entry is applied. It is saved in the backend's tables, in etcd's
-format. Each method validates its request before it changes anything. The cache of each user's
-permissions is cleared whenever the auth revision changes, so that all members make the same
-decisions, also after a restart.
+format. Each method validates its request before it changes anything.
+
+Each user's permissions are cached until the auth revision changes. The cache is thus never stale,
+and a running member makes the same decisions as a member that has just restarted.
 
 Used only on the event loop."""
 
@@ -83,8 +87,8 @@ class AuthStore:
     def restore(self) -> None:
         """Reload users, roles and auth settings from the backend.
 
-        If the auth revision has changed, all simple tokens are dropped, because a snapshot may skip
-        raft entries that invalidated them, such as a password change (spec/auth.md §7.1)."""
+        If the auth revision has changed, all stored tokens are dropped. A member that receives a
+        snapshot skips raft entries, so it may have missed a password change (spec/auth.md §7.1)."""
         previous_revision = self.revision
         flags = dict(self._tables.items(FLAGS))
         self.is_enabled = flags.get(ENABLED) == b"\x01"
@@ -138,7 +142,7 @@ class AuthStore:
 
     def user_permissions(self, identity: Identity) -> UserPermissions:
         """Return a user's permissions. Raises `RequestError` if the credentials are missing or
-        outdated."""
+        outdated, or if the user doesn't exist."""
         self.check_revision(identity)
         permissions = self._permissions.get(identity.username)
         if permissions is None:
@@ -157,7 +161,8 @@ class AuthStore:
 
     def enable(self) -> None:
         """Enable authentication. This doesn't change the auth revision (spec/auth.md §2). Raises
-        `RootUserNotExist` or `RootRoleNotExist`."""
+        `RootUserNotExist` if there is no user root, and `RootRoleNotExist` if that user lacks the
+        role root."""
         if self.is_enabled:
             return
         if ROOT not in self._users:
@@ -178,23 +183,31 @@ class AuthStore:
         self._increment_revision()
 
     def authenticate(self, name: str, prefix: str, index: int, at: float | None = None) -> str:
-        """Issue an auth token for a user whose password is already verified. A "simple" token
-        consists of the random `prefix` and the raft index `index - 1`, or `index` in etcd 3.4
-        (spec/auth.md §7.1). The token's TTL counts from the monotonic time `at`, or from now.
-        Raises `AuthNotEnabled` or `AuthFailed`."""
+        """Issue an auth token for a user whose password is already verified. Return "" if the
+        member uses JWTs, which are signed separately.
+
+        `prefix` is the token's random part, and `index` is the raft index of the login. The token's
+        TTL counts from the monotonic time `at`, or from now.
+
+        Raises `AuthNotEnabled` while authentication is disabled, and `AuthFailed` if the user
+        doesn't exist or was created without a password."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
         if user is None or user.options.no_password:
             raise errors.AuthFailed
+        # Since etcd 3.5, a token contains the index of the previous entry (spec/auth.md §7.1).
         token_index = index - 1 if self.rules_version() >= (3, 5) else index
         return self.tokens.assign(name, prefix, token_index, at)
 
     # -- users
 
     def add_user(self, name: str, password_hash: bytes | None, no_password: bool) -> None:
-        """Add a user. `password_hash` is None if the request contained an invalid hash. Raises
-        `UserEmpty`, `UserAlreadyExist`, `NameTooLong` or `NoPasswordUser`."""
+        """Add a user. Raises `UserEmpty`, `UserAlreadyExist` or `NameTooLong` if the name is empty,
+        taken or too long.
+
+        `password_hash` is None if the request contained an invalid hash. That raises
+        `NoPasswordUser`, unless `no_password` is set."""
         if not name:
             raise errors.UserEmpty
         if name in self._users:
@@ -220,8 +233,9 @@ class AuthStore:
         self._increment_revision()
 
     def change_password(self, name: str, password_hash: bytes | None) -> None:
-        """Set a user's password and invalidate the user's tokens. Raises `UserNotFound` or
-        `NoPasswordUser`."""
+        """Set a user's password and invalidate the user's tokens. Raises `UserNotFound` for an
+        unknown user, and `NoPasswordUser` if the user needs a password but `password_hash` is
+        None."""
         user = self._existing_user(name)
         _set_password(user, password_hash)
         self._save_user(name, user)
@@ -262,7 +276,8 @@ class AuthStore:
     # -- roles
 
     def add_role(self, name: str) -> None:
-        """Add a role. Raises `RoleEmpty`, `RoleAlreadyExist` or `NameTooLong`."""
+        """Add a role. Raises `RoleEmpty`, `RoleAlreadyExist` or `NameTooLong` if the name is empty,
+        taken or too long."""
         if not name:
             raise errors.RoleEmpty
         if name in self._roles:

@@ -1,4 +1,6 @@
-"""Creates the token provider for `--auth-token` (spec/auth.md §7)."""
+"""Parses `--auth-token`, and creates the provider that issues and verifies auth tokens.
+
+Example values: `simple` and `jwt,sign-method=RS256,priv-key=key.pem,ttl=10m` (spec/auth.md §7)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Defines the interface of auth token providers, and implements etcd's "simple" tokens
-(spec/auth.md §6, §7)."""
+"""The interface of auth token providers, and etcd's "simple" tokens (spec/auth.md §6, §7).
+
+A client gets a token when it logs in, and sends it with each call. A provider issues these tokens
+and finds the user of a token. `--auth-token` selects the provider; JWTs are in `jwt_tokens.py`."""
 
 from __future__ import annotations
 
@@ -28,9 +30,10 @@ class RevisionAhead(TokenAhead):
 
 class Tokens(Protocol):
     def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
-        """Create and store an auth token while an Authenticate entry is applied. Its TTL counts
-        from the monotonic time `at`, or from now. A provider of signed tokens (JWT) stores nothing
-        and returns ""."""
+        """Create, store and return the token `<prefix>.<index>`. Called when the raft entry of a
+        login is applied. The TTL counts from the monotonic time `at`, or from now.
+
+        A provider of signed tokens (JWT) stores nothing and returns ""."""
 
     def sign(self, username: str, revision: int) -> str | None:
         """Return a signed auth token, or None if this provider doesn't sign. Called on the member

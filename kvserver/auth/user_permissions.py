@@ -46,6 +46,7 @@ class UserPermissions:
         self.write = Intervals(self._write_grants)
         self._rules_version = rules_version
         self._trees: dict[tuple[bool, bool], GrantTree] = {}
+        """The trees that `_tree` has built, by (is_write, orders_by_end)."""
 
     def allows(self, is_write: bool, key: bytes, range_end: bytes) -> bool:
         if range_end and range_end <= key and range_end != OPEN_END:  # an inverted range
@@ -54,6 +55,7 @@ class UserPermissions:
         return granted.covers(key, range_end)
 
     def _tree(self, is_write: bool) -> GrantTree:
+        """Return the tree for checking inverted ranges, whose end isn't after their first key."""
         orders_by_end = self._rules_version() >= (3, 7)
         if (is_write, orders_by_end) not in self._trees:
             grants = self._write_grants if is_write else self._read_grants

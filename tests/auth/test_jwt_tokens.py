@@ -212,7 +212,7 @@ def test_cache_of_verified_jwt_signatures_is_bounded(
     for number in range(10):
         token = tokens.sign(f"u{number}", 1)
         assert token is not None and tokens.resolve(token, 1, 0).username == f"u{number}"
-        assert len(tokens._checked) <= 3
+        assert len(tokens._verified_tokens) <= 3
 
 
 def test_cached_jwt_is_resolved_like_one_that_is_verified_again(
