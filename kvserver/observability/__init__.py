@@ -1,7 +1,8 @@
 """Logs and metrics.
 
-Metrics are plain counters, so a request only pays for additions. `metrics.py` writes them in the
-Prometheus text format when they are requested; `kvserver.http.metrics` assembles them. The library
-`prometheus_client` can't write them, because it forces the suffix `_total` on counters and several
-of etcd's have none (spec/observability.md §2). Tests parse the output with it.
+Metrics are plain counters, so recording a request costs only a few additions.
+`kvserver.http.metrics` registers the metrics, and `metrics.py` renders them for Prometheus.
+
+A member doesn't render its metrics with `prometheus_client`. That library would add `_total` to
+every counter's name, but several of etcd's counters have no such suffix (spec/observability.md §2).
 """

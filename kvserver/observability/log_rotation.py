@@ -1,8 +1,9 @@
 """Log files and their rotation (`--log-rotation-config-json`, spec/config.md §6).
 
-A file that would exceed `bytes_max` is renamed to `name-<time>.ext`, and a new one begins. Old
-files are deleted by number and age, and compressed if configured. Errors here never stop the server
-or lose a log line: if a file can't be renamed, it grows.
+A file that would exceed `bytes_max` is renamed to `name-<time>.ext`, and a new file is started. The
+renamed files (backups) are compressed if configured, and deleted when they are too many or too old.
+
+A failed rotation doesn't stop the server or lose a line: the current file continues to grow.
 """
 
 from __future__ import annotations

@@ -2,13 +2,12 @@
 
     {"level":"info","ts":"2026-01-02T15:04:05.123456Z","caller":"wal/wal.py:12","msg":"…", …fields}
 
-A `Logger` is a value that is passed around; there is no global one. Each line is written with one
-call and flushed, because scripts wait for lines; loggers are therefore thread-safe. Log files and
-their rotation are in `observability/log_rotation.py`.
-
-Lines of level error and above also have `stacktrace`.
-
-Secrets: callers never pass passwords or tokens as fields.
+- There is no global logger. A `Logger` is passed to the code that needs it, and is thread-safe.
+- A logger writes to sinks: a standard stream, systemd's journal or a file (`log_rotation.py`).
+- Lines aren't buffered, because scripts wait for certain lines to appear.
+- A warning that repeats often is omitted, and a later line says how often (see `WARNINGS_MAX`).
+- Lines of level error and above also have the field `stacktrace`.
+- Callers must never pass passwords or tokens as fields.
 """
 
 from __future__ import annotations
@@ -35,6 +34,8 @@ EQUAL_WARNINGS_MAX = 3
 """Within `SUMMARY_SECONDS`, a warning is written at most `WARNINGS_MAX` times, and at most
 `EQUAL_WARNINGS_MAX` times with the same fields. Further occurrences are summarized in one line with
 the field `repeated`. At level debug, all warnings are written."""
+_CALLER_DEPTH = 3
+"""Stack frames to skip to reach the code that logs: a helper, `_emit`, and a method like `info`."""
 ID_FIELDS = ("to", "from", "sender")
 """The fields that may hold a member's ID, besides those that end in `-id`."""
 
@@ -130,9 +131,9 @@ class Logger:
         self._emit(Level.FATAL, msg, fields)
 
     def summarize_if_due(self) -> None:
-        """Log how often each warning was omitted as a repetition. This happens at most once in
-        `SUMMARY_SECONDS`. Every log call does it too, so only a program that may log nothing for a
-        long time needs this method."""
+        """Log how many repetitions of each warning were omitted, if the last such summary is at
+        least `SUMMARY_SECONDS` old. Logging a line calls this method too, so only a program that
+        may log nothing for a long time has to call it."""
         if abs(self._clock.wall() - self._summarized_at) >= SUMMARY_SECONDS:
             self._summarize()
 
@@ -155,14 +156,14 @@ class Logger:
         if level < self.level or not self._sinks:
             return
         self.summarize_if_due()
-        caller = _caller(3)
+        caller = _caller(_CALLER_DEPTH)
         if level is Level.WARN and self.level > Level.DEBUG:
             with self._lock:
                 warning = self._warnings.setdefault(msg, _Warning(caller))
                 if not warning.admit(fields):
                     return
         if level >= Level.ERROR:
-            fields["stacktrace"] = _stack(3)
+            fields["stacktrace"] = _stack(_CALLER_DEPTH)
         self._write(level, caller, msg, fields)
 
     def _write(self, level: Level, caller: str, msg: str, fields: dict[str, Any]) -> None:
@@ -248,6 +249,8 @@ def is_journal(descriptor: int) -> bool:
 
 
 class StreamSink:
+    """Writes log lines to standard output or standard error."""
+
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._is_journal = is_journal(descriptor)

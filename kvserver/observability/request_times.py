@@ -1,4 +1,7 @@
-"""Durations of requests, by kind and outcome (spec/observability.md §2.1)."""
+"""Histograms of request durations for /metrics, by kind and outcome (spec/observability.md §2.1).
+
+A "quick read" is a Range request that falls into the lowest bucket. To save time, quick reads are
+only counted at first, and added to the histograms later."""
 
 from __future__ import annotations
 
@@ -27,8 +30,8 @@ class RequestTimes:
         self.quick_read_seconds = 0.0
 
     def flush_quick_reads(self) -> None:
-        """Add the fast reads to the duration histograms. For speed, such reads only increment a
-        counter, so this must be called before the histograms are read."""
+        """Add the counted quick reads to the histograms. Call this before reading the
+        histograms."""
         count = self.quick_reads
         self.quick_reads = 0
         seconds = self.quick_read_seconds

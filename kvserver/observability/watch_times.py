@@ -15,13 +15,17 @@ class WatchTimes:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.now = monotonic
         self.responses = Histogram(SEND_BOUNDS)
+        """Time to send one response with events."""
         self.events = Histogram(SEND_BOUNDS)
+        """Time to send one event. An average is recorded once for each response."""
         self.control = Histogram(SEND_BOUNDS)
         """Time to respond to watch creations and cancellations."""
         self.progress = Histogram(SEND_BOUNDS)
+        """Time to send progress notifications."""
 
     def record_events(self, began: float, responses: int, events: int) -> None:
-        """Record the time to send a batch of responses with `events` events in total."""
+        """Record the time to send a batch of responses with `events` events in total. `began` is
+        the value of `now()` before the sending started."""
         if responses:
             took = self.now() - began
             self.responses.observe(took / responses, responses)
