@@ -1,8 +1,11 @@
 """Authenticates and authorizes calls on the member that receives them (spec/auth.md §3, §6).
 
-The identity comes from the call's token or from the certificate of its connection, never from both.
-Rules that only depend on the caller are enforced here, before the handler; rules that depend on the
-request are enforced by the handler, at the place defined by spec/kv.md §4.
+The call's auth token identifies the user. If there is no token, the client certificate does.
+Permissions are checked at three points:
+
+- Before the handler, `admit` checks rules that depend only on the user, such as "needs role root".
+- The handler calls a `permit` method for rules that depend on the request (spec/kv.md §4).
+- When permissions change, open watches are checked again (`end_when_revoked`).
 """
 
 from __future__ import annotations
@@ -167,10 +170,12 @@ class Access:
     async def _run_after_catch_up(
         self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
     ) -> Any:
+        """Wait until this member has applied all committed entries, then run the handler."""
         try:
             await self._reads.readable()
         except errors.Timeout:
-            # Convert only a timeout, because `InvalidAuthToken` makes clients retry.
+            # The token is still unknown. Other errors aren't converted to `InvalidAuthToken`,
+            # because that error makes clients retry.
             raise errors.InvalidAuthToken from None
         call.on_cancel = None
         reply = self._run_now(handler, call, body)
@@ -201,9 +206,11 @@ class Access:
     # -- open watches (spec/watch.md A3)
 
     def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
-        """Call `restrict` with the permissions of the stream's user whenever permissions change. If
-        `restrict` returns False, end the stream and cancel the task that called this method. Raises
-        `InvalidAuthToken`."""
+        """End `stream` when its user loses a permission that the stream needs.
+
+        `restrict` is called whenever permissions change. If it returns False, the stream fails and
+        the task that called this method is cancelled. Raises `InvalidAuthToken` if the stream's
+        token is invalid now."""
         username = self.identity(stream).username
         task = asyncio.current_task()
         assert task is not None

@@ -1,5 +1,12 @@
-"""Wraps every gRPC handler to check the call's metadata and to convert exceptions to gRPC statuses
-(spec/wire-api.md §3.1, §5; spec/kv.md §4 step 2)."""
+"""The checks that run before a gRPC handler (spec/wire-api.md §3.1, §5; spec/kv.md §4 step 2).
+
+A call is rejected if:
+
+- this member is a learner, and learners don't serve the method;
+- the client requires a leader (metadata `hasleader: true`), and this member knows no leader;
+- the user may not call the method (see `access.py`).
+
+The module also decodes requests, and converts exceptions to gRPC statuses."""
 
 from __future__ import annotations
 
@@ -27,7 +34,8 @@ UNKNOWN: Final = "unknown"
 
 
 class RequestMetadata:
-    """The parsed gRPC metadata of a call, and a count of the calls with identical metadata."""
+    """Whether a call requires a leader, and a request counter for the metrics. Calls share one
+    instance if they have the same kind (unary or stream), client API version and `needs_leader`."""
 
     __slots__ = ("needs_leader", "requests")
 
@@ -100,7 +108,8 @@ class Interceptor:
         return parse(message, body)
 
     def _parse_metadata(self, kind: str, metadata: Mapping[str, str | bytes]) -> RequestMetadata:
-        """Parse a call's metadata. Raises `InvalidClientAPIVersion`."""
+        """Parse a call's metadata. `kind` is "unary" or "stream". Raises `InvalidClientAPIVersion`
+        if the version isn't valid UTF-8."""
         version = str(metadata.get("client-api-version", UNKNOWN))
         try:
             version.encode()
@@ -128,12 +137,12 @@ class Interceptor:
         return self._access is not None and not self._access.store.is_enabled
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
-        """Return the user identity to put in the call's Raft entries. Raises `InvalidAuthToken`."""
+        """Return the user identity to put in the call's Raft entries. Raises `InvalidAuthToken` if
+        the call's token is invalid or expired."""
         return NOBODY if self._access is None else self._access.identity(call)
 
     def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
-        """Call `restrict` whenever permissions change, and end the stream if it returns False.
-        Raises `InvalidAuthToken`."""
+        """End `stream` when its user loses a required permission. See `Access.end_when_revoked`."""
         if self._access is not None:
             self._access.end_when_revoked(stream, restrict)
 

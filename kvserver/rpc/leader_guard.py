@@ -1,9 +1,10 @@
 """Ends gRPC streams that require a leader when this member has had no leader for too long
 (spec/watch.md M2).
 
-Clients require a leader with the metadata `hasleader: true`. While such streams are open, the
-member is checked once per election timeout. After three checks in a row without a leader, the
-streams end with an error."""
+A member that is cut off from the cluster gets no new events, so its watches would stay silent. To
+notice this, a client opens its stream with the metadata `hasleader: true`. While such streams are
+open, the member checks once per election timeout whether it knows a leader. After three failed
+checks in a row, the streams end with the error "no leader"."""
 
 from __future__ import annotations
 

@@ -31,7 +31,8 @@ encoded response, the parsed response, and two copies of the larger JSON text.""
 
 
 class FutureWaiter:
-    """Stores the result of a Raft proposal or an RPC in an asyncio future."""
+    """Lets a coroutine await the result of a Raft proposal or an RPC. Like a gRPC call, it receives
+    the result through `reply`, `fail` or `fail_with`."""
 
     __slots__ = ("future",)
 
@@ -54,6 +55,7 @@ class FutureWaiter:
         try:
             return await self.future
         except Exception:
+            # Drop the future, because its exception's traceback would form a reference cycle.
             self.future = cancelled_future(self.future.get_loop())
             raise
 
@@ -163,8 +165,8 @@ class LocalStream:
         self._replies: deque[list[bytes]] = deque()
         self._is_full = False
         self._room_request = object()
-        """Identifies the stream while it waits for room in the memory budget. `self` can't be used
-        for this, because it identifies the stream's unread responses."""
+        """The key under which the stream waits for room in the memory budget. The budget already
+        uses `self` as the key for the stream's unread responses."""
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
@@ -253,10 +255,11 @@ class LocalStream:
         self._task.add_done_callback(self._handler_done)
 
     async def take(self) -> list[bytes] | None:
-        """Wait for the next response and return its parts, or None if the stream has ended
-        normally. If the stream has failed, raise its error, once."""
-        # This call shows that the client has taken the previous response. The handler resumes only
-        # now, so that it builds no more responses for a client that has stopped reading.
+        """Wait for the next response, and return it as a list of byte strings to concatenate.
+        Return None if the stream has ended. If the stream has failed, the first call after its last
+        response raises the error."""
+        # Resume a paused handler only now, when the client asks for another response. That way,
+        # no responses are built for a client that has stopped reading.
         if self._is_full and self.queued_bytes <= self._high_water_bytes() // 2:
             self._is_full = False
             self._drained.set()

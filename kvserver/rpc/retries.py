@@ -45,7 +45,8 @@ READS: Final = frozenset(
 def mark_writes(methods: Iterable[Method]) -> None:
     """Make the RPC methods that write report an expired deadline as etcd's "request timed out".
 
-    After DEADLINE_EXCEEDED, a client whose own timer hasn't fired yet would repeat the write."""
+    The usual status, DEADLINE_EXCEEDED, isn't safe: if it arrives just before the client notices
+    the deadline itself, the client repeats the write."""
     for method in methods:
         _, _, name = method.path.rpartition("/")
         if method.is_unary and name not in READS:

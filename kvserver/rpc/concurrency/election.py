@@ -1,4 +1,8 @@
-"""The Election service (spec/concurrency.md §3)."""
+"""The Election service, which lets clients elect one of them as leader (spec/concurrency.md §3).
+
+Each participant creates the key `<election name>/<lease ID>`. The participant with the oldest key
+is the leader, and the other participants wait in a queue (`lock_queue.py`). In this file, "leader"
+means that participant, not the raft leader."""
 
 from __future__ import annotations
 
@@ -147,7 +151,7 @@ class ElectionService:
         leader.lease = await self._queues.renew_or_grant_lease(call, leader.lease)
         return leader
 
-    # -- observing (E5)
+    # -- observing (spec/concurrency.md E5)
 
     async def observe(self, stream: AnyStream) -> None:
         """Stream the election's leaders and their values. Raises `RequestError` if the caller lacks
@@ -182,8 +186,8 @@ class ElectionService:
             else:
                 await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX, stream.response_copies)
 
-    # No memory limit counts parsed responses, so the methods below free each response before the
-    # stream waits again.
+    # The memory budget doesn't count parsed responses. The methods below therefore don't keep a
+    # response while they wait for the client to read.
 
     async def _send_current_leader(self, stream: AnyStream, prefix: bytes) -> tuple[bytes, int]:
         """Wait until the election has a leader, and send the leader's key and value. Return the key
@@ -208,6 +212,8 @@ class ElectionService:
         return key, header.revision
 
     async def _wait_for_first_put(self, prefix: bytes, revision: int) -> kv_pb2.KeyValue | None:
+        """Wait for the first put under `prefix` after `revision`, and return its key and value.
+        Return None if a compaction ends the wait."""
         request = rpc_pb2.WatchCreateRequest(
             key=prefix,
             range_end=oldest_participant(prefix).range_end,
@@ -233,11 +239,10 @@ class ElectionService:
 
 
 def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> tuple[int, int]:
-    """Send the new values in a watch response, and return (revision, refused_bytes).
+    """Send the new values in a watch response to `stream`, and return two numbers:
 
-    All values up to `revision` have been sent. It is 0 if the key was deleted or the watch has
-    ended. `refused_bytes` is the size of the next value if the memory budget has no room for that
-    value, and otherwise 0."""
+    - The revision up to which all values were sent, or 0 if the key was deleted or the watch ended.
+    - The size of the value that didn't fit in the memory budget, or 0 if all values did."""
     if response is None:
         return 0, 0
     for event in response.events:

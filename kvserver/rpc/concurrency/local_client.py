@@ -72,8 +72,9 @@ class LocalClient:
             await self._lease.keep_alive(stream)
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
-        """Start a watch without a permission check. The caller must already have read the watched
-        keys with `range_`. Like a client's watch, this watch continues after the token expires."""
+        """Start a watch without a permission check. Read the watched keys with `range_` first,
+        which does check the permission. Like a client's watch, this watch continues after the auth
+        token expires."""
         return LocalWatch(self._hub, self._watch_catch_up, request)
 
     async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:
@@ -161,5 +162,6 @@ class LocalWatch:
         del self._watches  # breaks a reference cycle
 
     def _wake_catch_up(self) -> None:
+        """Wake the job that sends stored events to watchers that are behind, if it has work."""
         if self._hub.has_work:
             self._watch_catch_up.wake()

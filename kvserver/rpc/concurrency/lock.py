@@ -1,4 +1,7 @@
-"""The Lock service (spec/concurrency.md §2)."""
+"""The Lock service: distributed locks for clients (spec/concurrency.md §2).
+
+Each client that wants a lock (a participant) creates the key `<lock name>/<lease ID>`. The client
+with the oldest key holds the lock, and the other clients wait in a queue (`lock_queue.py`)."""
 
 from __future__ import annotations
 
@@ -77,6 +80,7 @@ class LockService:
 
 
 def _create_revision(txn_response: rpc_pb2.TxnResponse) -> int:
+    """Return the create_revision of the caller's key, which the transaction created or read."""
     if txn_response.succeeded:
         return txn_response.header.revision
     return txn_response.responses[0].response_range.kvs[0].create_revision

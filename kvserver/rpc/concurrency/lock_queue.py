@@ -1,12 +1,19 @@
 """The waiting queue of a lock or an election (spec/concurrency.md §1).
 
-Each participant is a key under a common prefix, attached to a lease. The key with the lowest
-create_revision holds the lock or is the leader. Keys are written with ordinary requests, as the
-calling user. A participant's key is deleted when its call is cancelled or its wait fails, unless
-another call may have acquired the lock with the same key (`_cleanup_txn`).
+A participant is a client that has called Lock or Campaign. It goes through these steps:
 
-Unlike in etcd, a call that is cancelled while its key is being created is cleaned up too, the
-clean-up works with authentication, and a compaction doesn't end a wait."""
+1. It creates the key `<name>/<lease ID>`, attached to its lease.
+2. It waits until all keys under `<name>/` with a lower create_revision are deleted.
+3. It now holds the lock or is the leader, until its own key is deleted.
+
+Keys are written with ordinary requests, as the calling user. If the call is cancelled or the wait
+fails, the key is deleted again. `_cleanup_txn` describes the one exception.
+
+Differences from etcd:
+
+- The key is also deleted if the call is cancelled during step 1.
+- The deletion also works while authentication is enabled.
+- A compaction doesn't end the wait."""
 
 from __future__ import annotations
 
@@ -59,12 +66,14 @@ def participant_key(name: bytes, lease_id: int) -> bytes:
     return b"%b/%b" % (name, f"{lease_id:x}".encode())
 
 
-def oldest_participant(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
+def oldest_participant(prefix: bytes, **range_options: Any) -> rpc_pb2.RangeRequest:
     """Build a request for the oldest key under `prefix`: the lock's holder or election's leader."""
-    return _first_by_create_revision(prefix, _Range.ASCEND, **bounds)
+    return _first_by_create_revision(prefix, _Range.ASCEND, **range_options)
 
 
-def _first_by_create_revision(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
+def _first_by_create_revision(
+    prefix: bytes, order: Any, **range_options: Any
+) -> rpc_pb2.RangeRequest:
     """Build a request for the first key under `prefix`, sorted by create_revision in `order`."""
     end = prefix[:-1] + bytes((prefix[-1] + 1,))  # a queue's prefix ends in a slash
     return _Range(
@@ -73,7 +82,7 @@ def _first_by_create_revision(prefix: bytes, order: Any, **bounds: Any) -> rpc_p
         sort_order=order,
         sort_target=_Range.CREATE,
         limit=1,
-        **bounds,
+        **range_options,
     )
 
 
@@ -184,11 +193,11 @@ class LockQueue:
             raise
 
     async def _leave_before_retry(self, call: AnyCall, participant: Participant) -> None:
-        """Delete a lock participant's key after its call has failed, so that the client can safely
-        retry.
+        """Delete a participant's key before the client receives an error that makes it retry.
 
-        If the deletion fails and a retry might not find the remaining key again, raise an error
-        that clients don't retry."""
+        If the deletion fails, the key stays in the queue, and a retry with a new lease would wait
+        behind it. So this method then raises an error that clients don't retry. The exception is an
+        authentication error when the client named the lease, because that retry reuses the key."""
         try:
             await self.client.txn(call, _cleanup_txn(participant))
         except errors.RequestError as error:
@@ -200,12 +209,12 @@ class LockQueue:
                 raise errors.RequestError(text) from None
 
     async def wait(self, call: AnyCall, participant: Participant) -> rpc_pb2.ResponseHeader | None:
-        """Wait until `participant` is first in the queue of its lock (spec/concurrency.md B3).
-        Return the header of the read that shows this, or None if the participant has left the queue
-        (L4).
+        """Wait until `participant` is first in its queue (spec/concurrency.md B3, L4). Then read
+        the participant's own key, and return that read's header. Return None if the key was deleted
+        meanwhile, for example because its lease expired.
 
-        Only that last read is linearizable. That is safe because this member already has the
-        participant's key, and therefore all older keys."""
+        Only the final read is linearizable. Serializable reads are enough to find the older keys,
+        because this member applied them before the participant's key."""
         prefix = participant.prefix
         bound = participant.revision - 1
         request = _first_by_create_revision(

@@ -1,4 +1,7 @@
-"""Finds the keys that clients request most often, by counting requests for a limited time."""
+"""Finds the keys that clients request most often, for the RPC method `Clients.BusyKeys`.
+
+Counting has to decode each request a second time. So the KV handlers are wrapped only for the
+seconds that the caller asks for, and requests pay nothing at other times."""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ REQUESTS: Final[dict[str, Any]] = {
 }
 KEYS_MAX: Final = 10_000
 KEYS_KEPT: Final = 1_000
-"""How many of the busiest keys are kept when the table of request counts grows too large."""
+"""When more than `KEYS_MAX` keys have been counted, only the `KEYS_KEPT` busiest are kept."""
 KEY_BYTES_MAX: Final = 4096
 """Maximum length of a key whose requests are counted."""
 
@@ -54,7 +57,7 @@ class BusyKeys:
         if not self._counts:
             self._handlers = [method.handler for method in self._methods]
             for method in self._methods:
-                method.handler = self._counting(REQUESTS[method.path], method.handler)
+                method.handler = self._counting_handler(REQUESTS[method.path], method.handler)
         self._counts.append(counts)
 
         def finish() -> None:
@@ -66,9 +69,9 @@ class BusyKeys:
 
         self._loop.call_later(seconds, finish)
 
-    def _counting(self, request_type: Any, handler: Any) -> Any:
-        def counted(call: AnyCall, body: bytes) -> bytes | None:
-            uses = set(_uses(parse_or_empty(request_type, body)))
+    def _counting_handler(self, request_type: Any, handler: Any) -> Any:
+        def count_and_handle(call: AnyCall, body: bytes) -> bytes | None:
+            uses = set(_key_uses(parse_or_empty(request_type, body)))
             for counts in self._counts:
                 counts.update(uses)
                 if len(counts) > KEYS_MAX:
@@ -78,10 +81,10 @@ class BusyKeys:
             result: bytes | None = handler(call, body)
             return result
 
-        return counted
+        return count_and_handle
 
 
-def _uses(request: Any) -> Iterator[KeyUse]:
+def _key_uses(request: Any) -> Iterator[KeyUse]:
     """Yield the keys that a request reads or writes. A transaction's failure branch is ignored."""
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
     operations: Iterable[Any] = _operations(request.success) if is_txn else (request,)

@@ -44,9 +44,11 @@ class ReadTimes:
         reply: bytes | list[bytes],
         kv_count: int = 0,
     ) -> None:
-        """Record the duration of a Range request, and log the request if it was slow. `arrived` is
-        the time when the request arrived, and `began` is the time when reading began. `kv_count` is
-        needed only if `reply` is a list of parts."""
+        """Record the duration of a Range request, and log the request if it was slow.
+
+        `arrived` and `began` are the times when the request arrived and when reading began. `reply`
+        is the encoded response, whole or in parts. If it is in parts, `kv_count` must be the number
+        of keys in it."""
         now = self.now()
         self._ranges.observe(now - began)
         self._range_requests.observe(now - arrived)

@@ -1,4 +1,6 @@
-"""Logs slow requests, without the values that they contain (spec/observability.md §6)."""
+"""Writes etcd's "request stats" log line for slow unary calls (spec/observability.md §6).
+
+The line has the call's method, duration, sizes and keys, but never the keys' values."""
 
 from __future__ import annotations
 
@@ -21,6 +23,7 @@ UNKNOWN = -1
 """The placeholder that is logged if an RPC method has no item count or size to report."""
 LINES_PER_SECOND_MAX = 10
 CONTENT_CHARS_KEPT = 300
+"""How much of a request's text is kept in the list of recent slow calls."""
 FAILED_TXN_BYTES_MAX = 64 * 1024
 
 
@@ -124,8 +127,8 @@ class RequestStats:
             request_type, response_type, count = types
             request = parsed_request(request_type, call)
             content = redacted(request)
-            answer = parse_or_empty(response_type, call.abridged_response)
-            request_count, response_count = count(request, answer)
+            response = parse_or_empty(response_type, call.abridged_response)
+            request_count, response_count = count(request, response)
         began = self._clock.wall() - call.took_seconds
         if is_slow:
             excerpt = content[:CONTENT_CHARS_KEPT]
@@ -149,8 +152,8 @@ class RequestStats:
 
 
 def parsed_request(message: type[M], call: CompletedCall) -> M:
-    """Decode a call's request. For a large Txn that failed, return an empty message instead,
-    because the Txn may have a million operations."""
+    """Decode a call's request. For a large Txn that failed, return an empty message instead: the
+    Txn may have a million operations, and processing them would block the event loop."""
     is_failed_txn = message is rpc_pb2.TxnRequest and not call.response_parts
     is_skipped = is_failed_txn and len(call.request) > FAILED_TXN_BYTES_MAX
     return parse_or_empty(message, b"" if is_skipped else call.request)

@@ -1,10 +1,12 @@
 """OpenTelemetry traces: a span for each sampled unary call and watch creation
 (spec/observability.md §7).
 
-The libraries are optional (the extra `tracing`). Without `--enable-distributed-tracing`, they are
-not imported and no handler is wrapped. A client can request a trace with the metadata
-`traceparent`. `--distributed-tracing-sampling-rate` sets how many of a million other calls are
-traced. Spans contain sizes, codes and times, but no keys or values.
+Tracing needs `--enable-distributed-tracing` and the optional libraries of the extra `tracing`.
+Without the flag, the libraries are not imported and no handler is wrapped.
+
+If a call has the metadata `traceparent`, that value decides whether the call is sampled (traced).
+For all other calls, `--distributed-tracing-sampling-rate` is the number of sampled calls per
+million. Spans contain sizes, codes and times, but no keys or values.
 
 Used only on the event loop; the library sends spans from its own thread.
 """

@@ -1,7 +1,14 @@
 """Finds members whose data differs from the cluster's (spec/maintenance.md §9).
 
-The leader raises a CORRUPT alarm for such a member. The alarm stops writes on all members until an
-operator has replaced that member. Used only on the event loop.
+Members compare KV hashes, which are checksums of their keys and values up to a revision. There are
+three checks:
+
+- At startup, a member compares its hash with its peers' hashes, and stops if they differ.
+- Periodically, the leader compares all members' hashes at its current revision.
+- Periodically, the leader compares the hashes that members computed during compactions.
+
+If the leader finds a difference, it raises a CORRUPT alarm. The alarm stops writes on all members,
+so that an administrator can replace the corrupt member. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -67,8 +74,8 @@ class CorruptionChecks:
     # -- scheduling
 
     def start(self, period_seconds: float, compaction_period_seconds: float) -> None:
-        """Start the periodic comparisons of the members' KV hashes and compaction hashes. A period
-        of 0 disables that comparison."""
+        """Run `check_members` every `period_seconds`, and `check_compactions` every
+        `compaction_period_seconds`, while this member is the leader. 0 disables a check."""
         for seconds, check in (
             (period_seconds, self.check_members),
             (compaction_period_seconds, self.check_compactions),
@@ -100,8 +107,8 @@ class CorruptionChecks:
         self._log.info("starting initial corruption check", local_member_id=format_id(local_id))
         local_hash = await self._current_hash()
         hashes = await self._peers.ask_all(self._membership.members(), local_hash.revision)
-        answered = _without_failures(hashes)
-        mismatched = mismatched_peers(_as_peer_hash(local_hash), answered)
+        peer_hashes = _without_failures(hashes)
+        mismatched = mismatched_peers(_as_peer_hash(local_hash), peer_hashes)
         for member_id in mismatched:
             self._log.warn(
                 "found different hash values from remote peer",
@@ -109,7 +116,7 @@ class CorruptionChecks:
                 local_member_revision=local_hash.revision,
                 local_member_hash=local_hash.hash,
                 remote_peer_id=format_id(member_id),
-                remote_peer_hash=answered[member_id].hash,
+                remote_peer_hash=peer_hashes[member_id].hash,
             )
         if mismatched:
             raise FatalError(
@@ -117,30 +124,30 @@ class CorruptionChecks:
                 "data is wrong and replace it"
             )
         self._log.info(
-            "initial corruption checking passed; no corruption", peers_compared=len(answered)
+            "initial corruption checking passed; no corruption", peers_compared=len(peer_hashes)
         )
 
     # -- while this member leads
 
     async def check_members(self) -> None:
         """Compare all members' KV hashes, and activate the CORRUPT alarm if they differ."""
-        first = await self._current_hash()
-        hashes = await self._peers.ask_all(self._membership.members(), first.revision)
+        hash_before = await self._current_hash()
+        hashes = await self._peers.ask_all(self._membership.members(), hash_before.revision)
         await self._reads.readable()
-        second = await self._current_hash()
-        answered = _without_failures(hashes)
+        hash_after = await self._current_hash()
+        peer_hashes = _without_failures(hashes)
         corrupt_id = find_corrupt_member(
-            self._node.id, _as_peer_hash(first), _as_peer_hash(second), answered
+            self._node.id, _as_peer_hash(hash_before), _as_peer_hash(hash_after), peer_hashes
         )
         if corrupt_id is None:
             self._log.info(
                 "finished periodic corruption check",
-                revision=first.revision,
-                hash=first.hash,
-                peers_compared=len(answered),
+                revision=hash_before.revision,
+                hash=hash_before.hash,
+                peers_compared=len(peer_hashes),
             )
         else:
-            self._raise_alarm(corrupt_id, first)
+            self._raise_alarm(corrupt_id, hash_before)
 
     async def check_compactions(self) -> None:
         """Compare the hashes that members computed during compactions (spec/maintenance.md C3)."""

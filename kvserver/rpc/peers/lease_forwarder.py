@@ -1,5 +1,8 @@
-"""Forwards lease renewals and TTL requests to the leader's peer port (spec/peer.md §5,
-spec/lease.md K6, T1). Used only on the event loop."""
+"""Forwards lease renewals and TTL requests to the leader (spec/peer.md §5, spec/lease.md K6, T1).
+
+Only the leader decides when a lease expires. A follower therefore sends these requests to the
+leader's peer port, over HTTP. To limit the number of connections, each request must first acquire a
+slot, which is one unit of a semaphore. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -56,9 +59,9 @@ class LeaseForwarder:
         }
         """Limits the concurrent requests for each path. A request holds one slot while it runs."""
         self._slow_slots = asyncio.Semaphore(slots - slots // 8)
-        """Keeps an eighth of the slots free from renewals of leases that may have expired. An etcd
-        leader answers such a renewal only when it has revoked the lease, which can take longer than
-        the TTL of other leases."""
+        """Limits renewals of leases that may have expired to seven eighths of the slots. An etcd
+        leader answers such a renewal only after it has revoked the lease. If these slow renewals
+        took all slots, other leases could expire while their renewals wait."""
         self._last_response_at = runtime.loop.time()
 
     async def renew(self, lease_id: int) -> int | None:
@@ -68,15 +71,15 @@ class LeaseForwarder:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
         now = self._runtime.clock.monotonic()
         may_be_slow = not self._lessor.is_probably_live(lease_id, now)
-        answer = await self._request(
+        response = await self._request(
             RENEW_PATH, request.SerializeToString(), may_be_slow=may_be_slow
         )
-        if answer is None:
+        if response is None:
             return None
-        if answer.status == 404:
+        if response.status == 404:
             return 0
         self._lessor.note_renewed(lease_id, now)
-        return int(_parsed(rpc_pb2.LeaseKeepAliveResponse, answer).TTL)
+        return int(_parsed(rpc_pb2.LeaseKeepAliveResponse, response).TTL)
 
     async def time_to_live(
         self, request: rpc_pb2.LeaseTimeToLiveRequest
@@ -84,39 +87,39 @@ class LeaseForwarder:
         """Request a lease's TTL from the leader. Return None if this member has become the leader.
         Raises `RequestError`, such as `NoLeader` or `Timeout`."""
         wrapped = lease_pb2.LeaseInternalRequest(LeaseTimeToLiveRequest=request)
-        answer = await self._request(TIME_TO_LIVE_PATH, wrapped.SerializeToString())
-        if answer is None:
+        response = await self._request(TIME_TO_LIVE_PATH, wrapped.SerializeToString())
+        if response is None:
             return None
-        if answer.status == 404:
+        if response.status == 404:
             return rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-        return _parsed(lease_pb2.LeaseInternalResponse, answer).LeaseTimeToLiveResponse
+        return _parsed(lease_pb2.LeaseInternalResponse, response).LeaseTimeToLiveResponse
 
     async def _request(
         self, path: str, body: bytes, *, may_be_slow: bool = False
     ) -> PeerResponse | None:
-        """Send a lease request to the leader and return its response (HTTP 200 or 404). Returns
-        None if this member has become the leader. Raises `NoLeader` or `Timeout`.
+        """Wait for a slot, send a lease request to the leader, and return the response (HTTP 200 or
+        404). Return None if this member has become the leader. `may_be_slow` marks the renewal of a
+        lease that may have expired.
 
-        The request first waits for a slot, because concurrent requests are limited. This wait needs
-        no timer, because the earlier requests time out first. While a request waits, each response
-        from the leader restarts its timeout. Otherwise a long queue would give every slot to a
-        request that is about to time out.
-
-        A request that has a slot continues if its caller is cancelled. Otherwise each client that
-        gives up would close a connection, and the retries would open new ones faster than a busy
-        leader accepts them."""
+        If no leader responds in time, raises `Timeout`, or `NoLeader` if no leader is known."""
         arrived_at = self._runtime.loop.time()
-        needed = [self._slow_slots, self._slots[path]] if may_be_slow else [self._slots[path]]
+        semaphores = [self._slow_slots, self._slots[path]] if may_be_slow else [self._slots[path]]
+        # This wait needs no timer, because the requests that hold the slots time out first.
         with ExitStack() as held:
-            for slots in needed:
+            for slots in semaphores:
                 await slots.acquire()
                 held.callback(slots.release)
-            taken = held.pop_all()
+            acquired_slots = held.pop_all()
+        # Count the timeout from the leader's last response, if that came during the wait.
+        # Otherwise, in a long queue, every request would get its slot just before it times out.
         deadline = max(arrived_at, self._last_response_at) + self._runtime.request_timeout_seconds
+        # Use a task, so that the request continues if the caller is cancelled. Cancelling would
+        # close the connection, and retries would reconnect faster than a busy leader can accept.
+        #
         # Keep the task in a list and pop it, because a local variable would form a reference cycle
         # with the traceback of the task's error.
         tasks = [self._runtime.loop.create_task(self._forward(path, body, deadline, may_be_slow))]
-        tasks[0].add_done_callback(partial(_release_slots, taken))
+        tasks[0].add_done_callback(partial(_release_slots, acquired_slots))
         await asyncio.wait(tasks)
         return tasks.pop().result()
 
@@ -177,16 +180,16 @@ class LeaseForwarder:
             urls = member.peer_urls if member else ()
             for url in urls:
                 try:
-                    answer = await client.request(
+                    response = await client.request(
                         url, "POST", path, PROTOBUF, body, may_be_slow=may_be_slow
                     )
                 except KeydeckError:
                     continue
                 # A proxy in front of a dead leader may respond with 404 too.
-                is_lease_missing = answer.status == 404 and answer.text == "lease not found"
-                if answer.status == 200 or is_lease_missing:
+                is_lease_missing = response.status == 404 and response.text == "lease not found"
+                if response.status == 200 or is_lease_missing:
                     self._last_response_at = self._runtime.loop.time()
-                    return answer
+                    return response
             await asyncio.sleep(LEADER_RETRY_SECONDS)
 
 
@@ -198,9 +201,9 @@ def _release_slots(slots: ExitStack, forwarding: asyncio.Task[PeerResponse | Non
         forwarding.exception()
 
 
-def _parsed(kind: type[M], answer: PeerResponse) -> M:
+def _parsed(kind: type[M], response: PeerResponse) -> M:
     try:
-        return kind.FromString(answer.body)
+        return kind.FromString(response.body)
     except DecodeError:
         text = "keydeck: can't decode the leader's response to a forwarded lease request"
         raise errors.RequestError(text, errors.Code.UNAVAILABLE) from None

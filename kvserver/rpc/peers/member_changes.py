@@ -1,7 +1,10 @@
-"""Membership changes on behalf of clients and of other members (spec/cluster.md §3).
+"""Adds, removes, updates and promotes members, and transfers the leadership (spec/cluster.md §3).
 
 Changes run one at a time, because Raft drops a second pending change. Every change is checked
-before it is proposed, and again when it is applied. Used only on the event loop.
+before it is proposed, and again when it is applied.
+
+Some checks require peers to be "ready". A peer is ready if it can complete a linearizable read,
+which shows that it has all committed entries. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -33,10 +36,11 @@ from kvserver.rpc.local_call import FutureWaiter
 
 
 class MemberChanges:
-    """Adds, removes, updates and promotes members, and transfers the leadership.
+    """Carries out membership changes for clients and for other members.
 
     A method that changes the membership returns when this member has applied the change. It raises
-    `RequestError` if the change is rejected or times out."""
+    `RequestError` if the change is rejected or times out. With `is_strict`
+    (`--strict-reconfig-check`), a change is rejected if the cluster could lose its quorum."""
 
     def __init__(
         self,
@@ -67,7 +71,7 @@ class MemberChanges:
     # -- changes
 
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> Member:
-        urls = _checked_urls(peer_urls)
+        urls = _validated_urls(peer_urls)
         target_id = member_id(urls, "", int(self._runtime.clock.wall()))
         added = Member(target_id, urls, is_learner=is_learner)
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
@@ -94,7 +98,7 @@ class MemberChanges:
             await self._propose(ConfChangeType.REMOVE_NODE, target_id, b"")
 
     async def update(self, target_id: int, peer_urls: Sequence[str]) -> None:
-        urls = _checked_urls(peer_urls)
+        urls = _validated_urls(peer_urls)
         async with self._lock:
             member = self._membership.get(target_id)
             if member is None:
@@ -195,7 +199,7 @@ class MemberChanges:
         urls = leader.peer_urls if leader else ()
         for url in urls:
             try:
-                answer = await self._network.client.request(
+                response = await self._network.client.request(
                     url,
                     "POST",
                     f"/members/promote/{target_id}",
@@ -205,14 +209,14 @@ class MemberChanges:
                 )
             except KeydeckError:
                 continue
-            if answer.status == 200:
+            if response.status == 200:
                 await self._reads.readable()
                 return True
-            if answer.status == 404:
+            if response.status == 404:
                 raise errors.MemberNotFound
-            if answer.status == 412:
+            if response.status == 412:
                 for refusal in (errors.LearnerNotReady, errors.MemberNotLearner):
-                    if refusal.message.removeprefix("etcdserver: ") in answer.text:
+                    if refusal.message.removeprefix("etcdserver: ") in response.text:
                         raise refusal
                 raise errors.MemberNotEnoughStarted
         return False
@@ -220,11 +224,12 @@ class MemberChanges:
     # -- helpers
 
     async def _wait_for_quorum(self, check: Callable[[set[int]], None], leaving: int = 0) -> None:
-        """Wait until enough voters are ready for `check` to pass. If too few are ready, raise the
-        error of `check`.
+        """Probe the voters until enough of them are ready for `check` to pass. If `check` still
+        fails after all probes, its error is raised.
 
-        `check` receives a set of IDs: this member, and each ready voter that has been connected for
-        a while. The voter with the ID `leaving` doesn't have to be ready."""
+        `check` receives the IDs of this member and of the ready voters. Only voters that have been
+        connected for a while count. `leaving` is the ID of a voter that is being removed; it counts
+        without a probe."""
         stable = [voter for voter in self._membership.voters() if self._network.is_stable(voter.id)]
         ready = {self._node.id} | {voter.id for voter in stable if voter.id == leaving}
         probes = {
@@ -277,13 +282,13 @@ class MemberChanges:
         seconds = max(PEER_READY_SECONDS_MIN, self._runtime.election_seconds)
         for url in peer.peer_urls:
             with suppress(KeydeckError):
-                answer = await self._network.client.request(
+                response = await self._network.client.request(
                     url, "GET", LINEARIZABLE_READ_PATH, timeout_seconds=seconds
                 )
-                if answer.status == 404:  # etcd 3.4 lacks this request
+                if response.status == 404:  # etcd 3.4 lacks this request
                     progress = self._node.status().progress.get(peer.id)
                     return progress is None or progress.match >= committed
-                return answer.status == 200
+                return response.status == 200
         return False
 
     async def _propose(self, kind: ConfChangeType, target_id: int, context: bytes) -> None:
@@ -292,7 +297,7 @@ class MemberChanges:
         await waiter.result()
 
 
-def _checked_urls(peer_urls: Sequence[str]) -> tuple[str, ...]:
+def _validated_urls(peer_urls: Sequence[str]) -> tuple[str, ...]:
     if not peer_urls or not all(map(is_peer_url, peer_urls)):
         raise errors.MemberBadURLs
     return tuple(peer_urls)

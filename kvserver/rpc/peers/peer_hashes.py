@@ -1,5 +1,8 @@
-"""Computes this member's KV hash, and requests the KV hashes of other members (spec/maintenance.md
-C4). Used only on the event loop."""
+"""Computes this member's KV hash, and requests other members' hashes (spec/maintenance.md C4).
+
+A KV hash is a checksum of the keys and values up to a revision. The corruption checks compare these
+hashes. A damaged member also requests them before it repairs itself, to check that its peers have
+its data. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -100,7 +103,9 @@ async def request_hash(
     seconds: float = PEER_HASH_SECONDS,
     revision_key: bytes = b"",
 ) -> PeerResponse:
-    """Request the KV hash of the member at `url`. Raises `PeerUnreachable`."""
+    """Request the KV hash at `revision` from the member at `url`. With `revision_key`, also request
+    the checksum of the database record with that key. Raises `PeerUnreachable` if the member
+    doesn't respond within `seconds`."""
     headers = {"Content-Type": "application/json", "X-Etcd-Cluster-ID": format_id(cluster_id)}
     if revision_key:
         headers[RECORD_HEADER] = revision_key.hex()

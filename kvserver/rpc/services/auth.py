@@ -1,8 +1,8 @@
 """The Auth gRPC service: users, roles and logins (spec/auth.md §3, §4, §7).
 
 Changes go through the Raft log. The member that receives a password hashes or checks it before
-proposing the request. So the log contains no plain passwords, unless a member may run etcd 3.4
-(member/entry_forms.py)."""
+proposing the request. So the log normally contains no plain passwords. The exception is a cluster
+that may have an etcd 3.4 member, which needs the plain password (member/entry_forms.py)."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ class AuthService:
         bcrypt_cost: int,
         choose: Callable[[str], str] = secrets.choice,
     ) -> None:
-        """Create the service. `choose` must return a cryptographically random letter."""
+        """Create the service. `choose` picks one letter from a string, to build auth tokens, so it
+        must be cryptographically random."""
         self._store = store
         self._proposals = proposals
         self._reads = reads
@@ -91,6 +92,7 @@ class AuthService:
         self._choose = choose
         self._tasks = CallTasks()
         self._decoy_hash: bytes | None = None
+        """The hash of a random password. Logins of unknown users are checked against it."""
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
@@ -147,7 +149,7 @@ class AuthService:
         if request.password:
             self._tasks.start(call, self._hash_and_propose, call, kind, request, identity)
         else:
-            # Store the client's own hash. If that hash is empty, the user can't log in (§1).
+            # Store the hash that the client sent. If it is empty too, the user can't log in.
             self._propose(kind, request, call, identity)
 
     async def _hash_and_propose(
@@ -177,7 +179,8 @@ class AuthService:
     # -- logging in
 
     def authenticate(self, call: AnyCall, body: bytes) -> None:
-        """Start a login. Raises `AuthNotEnabled`; a wrong password fails the call later."""
+        """Start a login. Raises `AuthNotEnabled` if authentication is disabled. The password is
+        checked later, in a task that answers the call."""
         request = parse(rpc_pb2.AuthenticateRequest, body)
         if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
@@ -205,8 +208,8 @@ class AuthService:
         return reply
 
     async def _check_password(self, user: auth_pb2.User | None, password: str) -> None:
-        """Raise `AuthFailed` if the password is wrong. An unknown user name causes the same delay
-        and the same error."""
+        """Raise `AuthFailed` if the password is wrong. An unknown user (None) causes the same delay
+        and the same error, so that a client can't find out which names exist."""
         if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
         if user is None:

@@ -44,7 +44,7 @@ class ChangesService:
             )
         self._authors.flush()
 
-        def answered(future: asyncio.Future[bytes]) -> None:
+        def send_response(future: asyncio.Future[bytes]) -> None:
             error = future.exception()
             if error is None:
                 call.reply(future.result())
@@ -52,7 +52,7 @@ class ChangesService:
                 call.fail(errors.Code.INTERNAL, f"keydeck: reading the author log failed: {error}")
 
         reading = self._loop.run_in_executor(None, self._read_authors, list(request.revisions))
-        reading.add_done_callback(answered)
+        reading.add_done_callback(send_response)
 
     def _read_authors(self, revisions: list[int]) -> bytes:
         return changes_pb2.AuthorsResponse(

@@ -1,5 +1,6 @@
-"""The Clients gRPC service. It lists the clients of this member and the load that each causes.
+"""The Clients gRPC service, which helps an administrator find the source of a member's load.
 
+It lists this member's clients and busiest keys, and can disconnect a client or cancel a watch.
 It is a Keydeck extension. If authentication is enabled, it requires the root role."""
 
 from __future__ import annotations
@@ -63,6 +64,8 @@ class ClientsService:
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
     def list_clients(self, call: AnyCall, body: bytes) -> bytes:
+        """List the connected clients and the recent slow calls. If the request has an address, list
+        only that client, with its watches. Raises `RequestError` if no client has that address."""
         address = parse(clients_pb2.ClientsRequest, body).address
         connections = [self._connection(address)] if address else self._connections()
         watches = self._watch_streams()

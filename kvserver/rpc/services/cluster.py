@@ -61,7 +61,7 @@ class ClusterService:
     def _members(self) -> list[rpc_pb2.Member]:
         return [_member_message(member) for member in self._membership.members()]
 
-    # -- changes: answered once they are applied here
+    # -- changes: answered when this member has applied them
 
     def _change_handler(self, message: type[Message], change: Work) -> UnaryHandler:
         """Build the RPC handler of a membership change. The change continues even if the client

@@ -79,8 +79,8 @@ class DowngradeService:
             raise UnknownAction
 
     async def _validate(self, text: str) -> str:
-        """Check that the cluster can be downgraded to the version `text`. Return the version in its
-        full form: "3.6" becomes "3.6.0"."""
+        """Raise `RequestError` unless the cluster can be downgraded to the version `text`. Return
+        the version in its full form: "3.6" becomes "3.6.0"."""
         match = VERSION.fullmatch(text)
         if match is None:
             raise errors.WrongDowngradeVersionFormat

@@ -1,7 +1,15 @@
 """The KV service: validates requests, then proposes writes and serves reads (spec/kv.md).
 
 Checks run in the order of spec/kv.md §4. For speed, a `Put` creates no task or future: the member
-keeps the call and answers it when the Raft entry is applied."""
+keeps the call and answers it when the Raft entry is applied.
+
+Terms used here:
+
+- A plain request has a common, simple form, and is decoded without the protobuf library
+  (`wire/plain_requests.py`).
+- A sliced read runs in short steps, so that a large read doesn't block the event loop.
+- Read-ahead loads records from disk in threads, if the database is larger than the memory.
+- A turn is the short time that work may run before the event loop serves other work."""
 
 from __future__ import annotations
 
@@ -160,7 +168,8 @@ class KVService:
         if self._membership.rules_version() < (3, 7):
             operations = (*request.success, *request.failure)
             if any(op.request_range.revision > 0 for op in operations):
-                # Wait for ReadIndex, because checking the reads needs the current revisions.
+                # Wait for ReadIndex, because `_check_reads_for_old_etcd` compares the requested
+                # revisions with the store's, which must be up to date.
                 return self._read_linearizable(call, lambda: self._propose_txn(call, request))
         self._propose_txn(call, request)
         return None
@@ -182,9 +191,11 @@ class KVService:
     def _check_reads_for_old_etcd(
         self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn
     ) -> None:
-        """If the cluster may have etcd members before 3.7, check the permissions and revisions of a
-        transaction's reads before proposing it. Such members would apply the writes even if a read
-        fails (spec/raft-wire.md W4)."""
+        """Raise `RequestError` if a transaction's read is denied or has an invalid revision.
+
+        An etcd member before 3.7 would apply the transaction's writes although the read fails
+        (spec/raft-wire.md W4). So while the cluster may have such members, the reads are checked
+        before the transaction is proposed."""
         if self._membership.rules_version() >= (3, 7):
             return
         txn = request.message() if isinstance(request, PlainTxn) else request
@@ -253,13 +264,14 @@ class KVService:
         return self._read_linearizable(call, lambda: self._read_range(call, request, arrived))
 
     def _answer_get(self, revision: int, result: bytes, body: bytes, arrived: float) -> bytes:
-        """Answer a simple single-key Range request. `body` is the encoded request."""
+        """Build the response to a single-key Range request, and record its duration. `result` is
+        the encoded response without its header, and `body` is the encoded request."""
         reply = self._header(revision) + result
         took = self._times.now() - arrived
         if took < self._quick_seconds:
-            counted = self._request_times
-            counted.quick_reads += 1
-            counted.quick_read_seconds += took
+            request_times = self._request_times
+            request_times.quick_reads += 1
+            request_times.quick_read_seconds += took
         else:
             self._times.note_range(parse(rpc_pb2.RangeRequest, body), arrived, arrived, reply)
         return reply
@@ -303,8 +315,8 @@ class KVService:
             return reply_or_join(call, parts)
 
         if call.remote.responses.holds and cursor.has_many_records():
-            # Don't run the first step now. If a client sends many large reads at once, those steps
-            # would delay the next frames of its connection.
+            # Queue this read instead of running its first step now. If a client sends many large
+            # reads at once, their first steps would delay the other requests on its connection.
             cursor.hold()
             self._sliced_reads.run(cursor, call, answer)
             return None
@@ -351,7 +363,9 @@ class KVService:
     async def _send_chunks(
         self, stream: AnyStream, read: RangeStream, auth_revision: int, generation: int
     ) -> None:
-        """Send a RangeStream. Like other long reads, it fails if a snapshot replaces the store."""
+        """Send the responses of a RangeStream call. `auth_revision` and the store's `generation`
+        are the values from the start of the read. The call fails if either changes, which means
+        that users or roles have changed, or that a snapshot has replaced the store."""
         chunks = read.chunks(lambda: stream.batch_bytes_max)
         while True:
             await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX)

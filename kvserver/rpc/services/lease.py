@@ -1,7 +1,14 @@
-"""The Lease service (spec/lease.md). Grants and revocations go through Raft; keep-alives and
-TimeToLive requests are answered by the leader.
+"""The Lease service (spec/lease.md).
 
-For speed, the leader answers an ordinary keep-alive without creating a task or a future."""
+Grants and revocations go through Raft. Keep-alives and TimeToLive requests don't, because only the
+leader tracks when leases expire. Each member holds its leases in a lessor, and the lessor that
+tracks expiry is called "primary".
+
+A keep-alive takes one of three paths:
+
+- Usually the leader answers at once, without a task or a future (`_renew_at_once`).
+- Sometimes the leader must wait first, for example to confirm its leadership (`renew_here`).
+- A follower forwards the keep-alive to the leader (`_forward_together`)."""
 
 from __future__ import annotations
 
@@ -113,6 +120,7 @@ class LeaseService:
         self._listing_lock = asyncio.Lock()
         """Lets only one request list the leases at a time, because each copies all lease IDs."""
         self._promotion: asyncio.Event | None = None
+        """Set when this member's lessor becomes primary."""
         self._forwards_ahead = 0
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
@@ -128,17 +136,19 @@ class LeaseService:
     # -- through the log
 
     def grant(self, call: AnyCall, body: bytes) -> None:
-        """Propose a new lease. Raises `RequestError` if the request is refused at once."""
+        """Propose a new lease. Raises `RequestError` if the request is malformed, the database is
+        full, or the caller must log in first."""
         request = parse(rpc_pb2.LeaseGrantRequest, body)
         self._quota.check(LEASE_COST_BYTES)
         self._permit(call, "write", ())
-        if request.ID == 0:  # choose the ID here, so that it is the same on every member (G2)
+        if request.ID == 0:  # choose the ID here, so that it is the same on every member
             while request.ID == 0 or self._lessor.exists(request.ID):
                 request.ID = self._request_ids.next_lease_id()
         self._proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
 
     def revoke(self, call: AnyCall, body: bytes) -> None:
-        """Propose to revoke a lease. Raises `RequestError` if the request is refused at once."""
+        """Propose to revoke a lease. Raises `RequestError` if the request is malformed, or the
+        caller must log in first."""
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
         identity = self._interceptor.identity(call)
@@ -269,19 +279,21 @@ class LeaseService:
         leader one at a time, a client with a few hundred leases would lose its leases."""
         # Keep the tasks only in a list, because a local variable would form a reference cycle with
         # the traceback of a task's error.
-        ahead: list[asyncio.Task[bytes]] = []
+        later_responses: list[asyncio.Task[bytes]] = []
         for body in bodies[1:]:
-            ahead.append(self._runtime.loop.create_task(self._answer_keep_alive(stream, body)))
-            ahead[-1].add_done_callback(_retrieve_error)
+            later_responses.append(
+                self._runtime.loop.create_task(self._answer_keep_alive(stream, body))
+            )
+            later_responses[-1].add_done_callback(_retrieve_error)
         self._forwards_ahead += len(bodies) - 1
         try:
             stream.send(await self._answer_keep_alive(stream, bodies[0]))
-            while ahead:
-                stream.send(await ahead.pop(0))
+            while later_responses:
+                stream.send(await later_responses.pop(0))
         finally:
             self._forwards_ahead -= len(bodies) - 1
-            while ahead:
-                ahead.pop().cancel()
+            while later_responses:
+                later_responses.pop().cancel()
 
     async def _answer_keep_alive(self, stream: AnyStream, body: bytes) -> bytes:
         """Handle an encoded keep-alive, and return the encoded response."""
@@ -368,9 +380,9 @@ class LeaseService:
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
         known_index = self._node.observable_commit_index
-        # The leadership is confirmed only once. That is safe, because any later leader starts the
-        # lease's countdown after this request. In a slow event loop, `is_active_leader` can be
-        # False again after each confirmation, so waiting for it might never end.
+        # Confirm the leadership at most once. In a slow event loop, `is_active_leader` can be False
+        # again after each confirmation, so this loop might never end. One confirmation is enough:
+        # any later leader restarts the lease's TTL, and does so after this request arrived.
         is_confirmed = False
         while self._lessor.is_primary:
             if self._leadership.is_blocked(self._runtime.clock.monotonic()):
@@ -389,18 +401,21 @@ class LeaseService:
             elif self._apply_loop.applied_index < known_index and self._may_be_committed(
                 Kind.LEASE_GRANT, lease_id, self._apply_loop.applied_index
             ):
-                await self._wait_until_applied()  # the grant may not be applied yet (K7)
+                await self._wait_until_applied()  # the grant may not be applied yet
             else:
                 return 0
         return None
 
     async def _wait_until_renewable(self, lease_id: int) -> None:
-        """Wait until a lease can be renewed again or no longer exists (spec/lease.md K4, K10)."""
+        """Wait until a lease can be renewed again or no longer exists (spec/lease.md K4, K10).
+
+        If the lease has expired, wait for its revocation. Otherwise the lease has a checkpoint (a
+        stored remaining TTL), which must first be cleared through Raft."""
         waiter = FutureWaiter()
         if self._lessor.is_expired(lease_id, self._runtime.clock.monotonic()):
             self._lessor.when_ended(lease_id, lambda: waiter.reply(b""))
-            # Revoke the lease now, because renewals of live leases wait behind this renewal, in the
-            # same stream or at a follower.
+            # Revoke the lease now to keep this wait short. Renewals of other leases may be queued
+            # behind this renewal, in the same stream or at a follower.
             if self._lessor.take_if_due(lease_id, self._runtime.clock.monotonic()):
                 self._revoker.revoke_expired(lease_id)
         else:
@@ -438,11 +453,11 @@ class LeaseService:
         return bool(self._node.observable_commit_index > self._apply_loop.applied_index)
 
     def _may_be_committed(self, kind: Kind, lease_id: int, after: int) -> bool:
-        """Whether an entry of `kind` for a lease may have been committed after the Raft index
-        `after`. A `lease_id` of 0 matches all leases.
+        """Whether a grant or a revocation (`kind`) of a lease may have been committed after the
+        Raft index `after`. A `lease_id` of 0 matches all leases.
 
-        Renewals wait only for such entries. If they waited for all entries, the delays in a stream
-        would add up until its leases expire."""
+        This lets a renewal wait only for entries that affect its lease. A stream's renewals are
+        answered in order, so if each waited for all entries, the last leases could expire."""
         node = self._node
         if node.observable_commit_index <= after:
             return False

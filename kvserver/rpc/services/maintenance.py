@@ -138,6 +138,7 @@ class MaintenanceService:
             self._defragmenter.run(self._defragmented)
 
     def _defragmented(self, failure: str) -> None:
+        """Answer all waiting Defragment calls. `failure` is the error message, or "" on success."""
         if self._health is not None:
             self._health.set_serving(True)
         calls = self._defragment_calls

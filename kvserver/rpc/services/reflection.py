@@ -1,7 +1,10 @@
 """gRPC server reflection: lists the services and returns their descriptors.
 
-etcd doesn't have it (spec/wire-api.md §1.1). It lets tools such as `grpcurl` work without .proto
-files. v1 and v1alpha have the same messages; the descriptor of v1alpha is derived from that of v1.
+Reflection lets tools such as `grpcurl` work without .proto files. etcd doesn't offer it
+(spec/wire-api.md §1.1).
+
+Both versions of the reflection protocol, v1 and v1alpha, are served. They have the same messages,
+so the descriptor of v1alpha is a renamed copy of v1's descriptor.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ def _alpha_descriptor() -> bytes:
     return proto.SerializeToString()
 
 
-def _subject(request: reflection_pb2.ServerReflectionRequest) -> str:
+def _requested_name(request: reflection_pb2.ServerReflectionRequest) -> str:
     kind = request.WhichOneof("message_request")
     return str(getattr(request, kind)).strip() if kind else ""
 
@@ -94,7 +97,7 @@ class ReflectionService:
                 files = self._file_named(request.file_by_filename)
                 response.file_descriptor_response.file_descriptor_proto.extend(files)
             elif kind == "file_containing_symbol":
-                files = self._file_with(request.file_containing_symbol)
+                files = self._file_with_symbol(request.file_containing_symbol)
                 response.file_descriptor_response.file_descriptor_proto.extend(files)
             elif kind == "all_extension_numbers_of_type":
                 # proto3 messages have no extensions, so only check that the type exists.
@@ -108,7 +111,7 @@ class ReflectionService:
                 response.error_response.error_message = "the request must set message_request"
         except KeyError:
             response.error_response.error_code = Code.NOT_FOUND
-            response.error_response.error_message = f"not found: {_subject(request)}"
+            response.error_response.error_message = f"not found: {_requested_name(request)}"
         return response
 
     def methods(self) -> list[Method]:
@@ -127,14 +130,14 @@ class ReflectionService:
             return [self._alpha]
         return _with_dependencies(self._pool.FindFileByName(name), set())
 
-    def _file_with(self, symbol: str) -> list[bytes]:
+    def _file_with_symbol(self, symbol: str) -> list[bytes]:
         if symbol.startswith(_V1ALPHA + "."):
-            # The same names exist in v1; an unknown name raises KeyError there.
-            self._containing(symbol.replace(_V1ALPHA, _V1, 1))
+            # Check the symbol under its v1 name. This raises KeyError if the symbol is unknown.
+            self._find_file(symbol.replace(_V1ALPHA, _V1, 1))
             return [self._alpha]
-        return _with_dependencies(self._containing(symbol), set())
+        return _with_dependencies(self._find_file(symbol), set())
 
-    def _containing(self, symbol: str) -> FileDescriptor:
+    def _find_file(self, symbol: str) -> FileDescriptor:
         try:
             return self._pool.FindFileContainingSymbol(symbol)
         except KeyError:

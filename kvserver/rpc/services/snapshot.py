@@ -2,8 +2,8 @@
 (spec/maintenance.md §6, spec/bbolt.md §3.6).
 
 The backup is first written to a temporary file, which takes about a second per million keys. Client
-writes continue meanwhile and aren't included. Then the file is sent, so a slow client doesn't keep
-a database transaction open."""
+writes continue meanwhile and aren't included. The file is sent only when it is complete, so that a
+slow client doesn't keep a database transaction open."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from kvserver.transport import Method
 
 PATH = "/etcdserverpb.Maintenance/Snapshot"
 STALL_SECONDS = 120.0
-"""A backup fails if its client stops reading for this long, because its temporary file takes disk
-space that a defragmentation may need."""
+"""A backup fails if its client stops reading for this long. This frees the temporary file's disk
+space, which a defragmentation may need."""
 T = TypeVar("T")
 
 
@@ -54,7 +54,7 @@ class SnapshotService:
         # A single thread keeps the operations on a backup's file in order, including `close`.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self._slots = asyncio.Semaphore(SNAPSHOT_STREAMS_MAX)
-        # Files are built one after another, so that only slow clients make them pile up on disk.
+        # Build one file at a time to save disk space: files then pile up only for slow clients.
         self._building = asyncio.Lock()
         self.streams = 0
 

@@ -1,8 +1,13 @@
 """The Watch service: connects each gRPC stream to the watch hub, which produces the events.
 
-While a client doesn't read its responses, its requests aren't read either, so no output piles up. A
-stream stays open after the client stops sending. It ends when it is cancelled, the server stops, a
-required leader is lost, or its user loses a permission (spec/watch.md W13, W14, A3)."""
+While a client doesn't read its responses, the server doesn't read its requests, so that responses
+don't pile up.
+
+A stream stays open after the client stops sending. It ends when (spec/watch.md W13, W14, A3):
+
+- the client cancels it, or the server stops;
+- the client requires a leader, and this member has had no leader for too long;
+- the stream's user loses a permission that a watch needs."""
 
 from __future__ import annotations
 
@@ -91,8 +96,8 @@ class WatchService:
         self, stream: AnyStream, watches: WatchStream, ended: asyncio.Future[None]
     ) -> None:
         """Handle the stream's requests. After the client's last one, wait for `ended`."""
-        # The watchers' keys count towards the client's request memory, because compression makes
-        # long keys cheap to send.
+        # Count the watched keys towards the client's memory limit for requests. With compression,
+        # small requests could otherwise make the server store many long keys.
         counted_bytes = 0
         try:
             async for body in stream:
