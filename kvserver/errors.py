@@ -1,10 +1,10 @@
-"""All exceptions of the server.
+"""The exceptions that the server's packages share. There are two main kinds:
 
-A `RequestError` is caused by the request or by a temporary state of the cluster (spec/wire-api.md
-§5). It has one gRPC code and etcd's exact message, because clients match on the text. A
-`FatalError` is caused by corruption, a failed sync or a full database: the process reports what
-happened and what to do, and ends.
-"""
+- A `RequestError` goes to the client. Its cause is the request or a temporary state of the cluster.
+  It has a gRPC code and etcd's exact message, because clients match on the text (spec/wire-api.md
+  §5).
+- A `FatalError` stops the member, with a message that says what happened and what to do. Its cause
+  is, for example, corruption or a failed sync."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ DISK_STALLED = "the disk has stalled"
 """The error that a member reports in its status if a WAL write takes longer than the request
 timeout."""
 READ_ONLY_ADVICE = "Under systemd, add the directory to the unit's ReadWritePaths"
-"""The advice for EROFS. The units in deploy/ make all other directories read-only."""
+"""The advice for a "read-only file system" error (EROFS). Keydeck's systemd units allow writes only
+to the directories that they name."""
 
 
 class Code(IntEnum):

@@ -1,7 +1,10 @@
-"""Finds the guides that are installed with Keydeck, for `kvctl guide`, the console and messages.
+"""Finds the guides that are installed with Keydeck.
 
-A link is a topic, which is the name of a Markdown file, and optionally `#` and the anchor of a
-heading. tests/test_guides.py checks the links in the code."""
+`kvctl guide` and the console show these guides, and messages refer to them.
+
+A *topic* is the name of a guide's Markdown file without `.md`, such as `alerts`. A *link* is
+`topic` for a whole guide, or `topic#anchor` for one section. tests/test_guides.py checks the links
+in the code."""
 
 from __future__ import annotations
 

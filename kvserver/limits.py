@@ -1,8 +1,15 @@
-"""All limits of the server, each with its reason. Assertions at the end check how they relate.
+"""The limits and timeouts that the server's packages share.
 
-Names end with the unit, and with `MAX` or `MIN`. If a flag sets a value, its default is here
-(spec/config.md §2); the others are fixed.
-"""
+If a flag sets a value, the constant here is its default (spec/config.md §2). The assertions at the
+end check that the values are consistent with each other.
+
+Terms:
+
+- A *flush* writes the applied changes from memory to LMDB, in the flush thread.
+- A *slice* is the part of a flush that the thread writes while the event loop pauses once. The loop
+  pauses to let the thread have the GIL.
+- A *step* is a short part of a long operation. Other work runs between two steps.
+- A *long deletion* deletes so many keys that it is carried out in steps."""
 
 from __future__ import annotations
 
@@ -16,9 +23,11 @@ GRPC_OVERHEAD_BYTES: Final = 524_288
 """Added to `--max-request-bytes` to get the size limit of a received gRPC message."""
 TXN_OPS_MAX: Final = 128
 COPIED_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Maximum size of the existing values that a transaction copies (puts with `ignore_value`). After
-copying this many bytes, a member also waits for a flush before it applies more entries, because the
-size of the log entries doesn't include the copies."""
+"""Limits the existing values that puts with `ignore_value` copy. Such a put is small in the log,
+but can write a large value. The limit has two uses:
+
+- One transaction may copy at most this many bytes.
+- After copying this many bytes, a member waits for a flush before it applies more entries."""
 MEMORY_BUDGET_SHARE: Final = 0.25
 MEMORY_BUDGET_BYTES_DEFAULT_MAX: Final = 1024 * 1024 * 1024
 """By default, `--memory-budget-bytes` is `MEMORY_BUDGET_SHARE` of the member's memory, but at most
@@ -175,10 +184,11 @@ time. It gets an election timeout for that, but at least this long."""
 PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Maximum size of the raft log that the leader keeps for a slow follower. While the follower
-receives a snapshot, the limit is at least the size of the database. The limit never exceeds
-`LOG_HELD_MEMORY_SHARE` of the memory. A longer log is compacted, and the follower then needs a new
-snapshot."""
+"""Maximum size of the raft log that the leader keeps for a slow follower. A longer log is
+compacted, and the follower then needs a new snapshot. The limit is adjusted in two ways:
+
+- While the follower receives a snapshot, it is at least the size of the database.
+- It never exceeds `LOG_HELD_MEMORY_SHARE` of the member's memory."""
 LOG_HELD_MEMORY_SHARE: Final = 0.25
 CATCH_UP_MEMORY_SHARE: Final = 0.125
 """The share of a member's memory that may permanently hold large log entries, in case a follower
@@ -232,8 +242,8 @@ class WorkLimits:
     # A slow disk
     unflushed_bytes_max: int = 64 * 1024 * 1024
     """New entries wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
-    memory use. It also bounds the wait, which lasts a whole flush: LMDB searches its list of free
-    pages for each large value, which is slow in a fragmented file."""
+    memory use. A higher limit would also make entries wait longer, because they wait for a whole
+    flush, and flushing large values to a fragmented file is slow."""
     unwritten_bytes_max: int = 64 * 1024 * 1024
     """A follower takes no entries while this many bytes wait for the WAL."""
 
@@ -300,7 +310,8 @@ class WorkLimits:
 
     # The key index
     leaf_keys_max: int = 256
-    """A leaf of the key tree that shrinks to a quarter of this is merged with a neighbour."""
+    """Maximum number of keys in a leaf of the key tree. A leaf that shrinks to a quarter of this
+    number is merged with a neighbour."""
     index_changes_max: int = 32_768
     """The number of recent key creations and deletions that the index remembers. With them, it can
     count the keys at a past revision without a scan."""
@@ -359,9 +370,11 @@ BACKEND_LIMITS: Final = BackendLimits()
 CERTIFICATE_DAYS_MIN: Final = 21
 """A certificate causes a warning if it expires in fewer than this many days."""
 REVISIONS_PER_SECOND: Final = 100_000
-"""A restore derives its revision from the clock, at this rate. The rate is higher than a cluster
-can write. The revision still stays below 10^14 until 2056, because some clients, such as those in
-Lua, keep only 14 digits."""
+"""A restore computes its revision from the clock: the seconds since `REVISION_EPOCH_SECONDS`, times
+this rate.
+
+The rate is higher than a cluster can write. It is also low enough to keep the revision below 10^14
+until 2056, which matters because some clients, such as those in Lua, keep only 14 digits."""
 REVISION_EPOCH_SECONDS: Final = 1_735_689_600
 """The Unix time that corresponds to revision 0: the start of 2025. This constant and
 `REVISIONS_PER_SECOND` must never change."""
