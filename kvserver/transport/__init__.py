@@ -1,13 +1,16 @@
-"""A server for gRPC over HTTP/2, HTTP/1.1 and WebSockets on one port.
+"""A server for gRPC over HTTP/2, HTTP/1.1 and WebSockets on one port, independent of etcd's API.
 
-It knows nothing of etcd. `acceptor.py` chooses the protocol of a connection; `http2/connection.py`
-and `http1/connection.py` serve it. Handlers get a `UnaryCall`, a `StreamingCall` or an
-`HttpRequest`.
+- `acceptor.py` detects the protocol of a new connection.
+- `http2/connection.py` and `http1/connection.py` serve the connection. They pass a `UnaryCall`, a
+  `StreamingCall` or an `HttpRequest` to a handler.
+- `admission.py` limits the number of connections, and `memory_budget.py` limits their memory.
+- `tls.py` replaces the event loop's TLS layer, whose buffers have no size limit.
 
-`admission.py` limits the connections, and `memory_budget.py` their memory. A handler that builds a
-large response reserves it in the accounts of `call.remote`. A new buffer must be added to its
-connection's `measure`. `tls.py` replaces the event loop's TLS layer, whose buffers have no bound.
-"""
+Two rules keep the memory limited:
+
+- Before a handler builds a large response, it must reserve the memory, for example with
+  `call.remote.responses.reserve`.
+- If you add a buffer to a connection, include its size in the connection's `measure` method."""
 
 from kvserver.transport.errors import RpcError
 from kvserver.transport.grpc.method import Method

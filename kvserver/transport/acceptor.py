@@ -1,11 +1,15 @@
 """Accepts connections, runs their TLS handshake and detects their protocol.
 
-Without TLS, the HTTP/2 preface selects HTTP/2 (spec/wire-api.md §3.4). With TLS, ALPN names the
-protocol; without ALPN, the first bytes decide. A listener that accepts both recognises TLS by the
-first byte. Handshake and preface have deadlines. If there are too many connections or handshakes,
-an older one is closed (`admission.py`). Handshakes take turns, so that a burst doesn't block the
-event loop. Used only on the event loop.
-"""
+One port serves several protocols, so a new connection goes through these steps:
+
+1. If the listener has TLS, the first byte shows whether the client begins a handshake.
+2. The handshake runs in queued steps, so that many handshakes at once don't block the event loop.
+3. The protocol is the one that TLS negotiated (ALPN). Without ALPN, it is HTTP/2 if the input
+   begins with the HTTP/2 preface, and otherwise HTTP/1.1 (spec/wire-api.md §3.4).
+
+A client that takes too long for the handshake or the preface is disconnected. If there are too many
+connections or handshakes, `admission.py` chooses a connection to close. Used only on the event
+loop."""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ import ssl
 from typing import Any
 
 from kvserver.platform.scheduler import STEP_SECONDS, WorkQueue
-from kvserver.transport.admission import Evictable
+from kvserver.transport.admission import EvictableConnections
 from kvserver.transport.context import ServerContext
 from kvserver.transport.http1.connection import Http1Connection
 from kvserver.transport.http2 import frames
@@ -47,12 +51,12 @@ class Acceptor:
         self.serve_grpc = serve_grpc
         self.serve_http = serve_http and context.http_handler is not None
         self.accept_plain = accept_plain or tls is None
-        self.handshakes = Evictable()
+        self.handshakes = EvictableConnections()
         """TLS handshakes in progress."""
         budget_seconds = context.limits.accepts_per_iteration * STEP_SECONDS
-        self.starts = WorkQueue(context.turns.scheduler, budget_seconds)
+        self.handshake_starts = WorkQueue(context.turns.scheduler, budget_seconds)
         """The queue of connections that wait to begin their TLS handshake."""
-        self.steps = WorkQueue(context.turns.scheduler, budget_seconds)
+        self.handshake_steps = WorkQueue(context.turns.scheduler, budget_seconds)
         """The queue of received data that TLS handshakes in progress still have to process."""
         self._logged: set[tuple[str, str]] = set()
         self._logged_until = 0.0
@@ -100,7 +104,7 @@ class ProtocolDetector(asyncio.Protocol):
         context = self._context
         limits = context.limits
         context.pending.add(self)
-        context.memory.grew(CONNECTION_BYTES)
+        context.memory.record_growth(CONNECTION_BYTES)
         if self._acceptor.accept_plain:
             self._start_preface_timer()
         else:
@@ -113,7 +117,7 @@ class ProtocolDetector(asyncio.Protocol):
         if self._rejected:
             return
         self._data += data
-        self._context.memory.grew(len(data))
+        self._context.memory.record_growth(len(data))
         if self._expects_http:
             self._detect_protocol()
             return
@@ -122,13 +126,13 @@ class ProtocolDetector(asyncio.Protocol):
         assert transport is not None
         if self._has_client_hello:
             transport.pause_reading()
-            acceptor.steps.add(self._continue_handshake)
+            acceptor.handshake_steps.add(self._continue_handshake)
         elif data[0] == _TLS_HANDSHAKE:
             transport.pause_reading()
             self._has_client_hello = True
             self._cancel_deadline()
             self._server_name = server_name_of(data)
-            acceptor.starts.add(self._begin_handshake)
+            acceptor.handshake_starts.add(self._begin_handshake)
         elif acceptor.accept_plain:
             self._expects_http = True
             self._detect_protocol()
@@ -157,15 +161,16 @@ class ProtocolDetector(asyncio.Protocol):
 
     def _begin_handshake(self) -> None:
         acceptor = self._acceptor
-        # Charge a whole step, so that at most `accepts_per_iteration` handshakes begin at once.
-        acceptor.starts.charge(STEP_SECONDS)
+        # The queue's time budget is `accepts_per_iteration * STEP_SECONDS`. Deduct STEP_SECONDS, so
+        # that at most `accepts_per_iteration` handshakes begin in one loop iteration.
+        acceptor.handshake_starts.charge(STEP_SECONDS)
         if self._transport is None or self._transport.is_closing():
             return
         if len(acceptor.handshakes) >= self._context.limits.handshakes_max:
             acceptor.handshakes.evict("too many TLS handshakes in progress")
         acceptor.handshakes.add(self, self._host, self._reject)
         self._start_handshake_timer()
-        acceptor.steps.add(self._continue_handshake)
+        acceptor.handshake_steps.add(self._continue_handshake)
 
     def _continue_handshake(self) -> None:
         source = self._acceptor.tls
@@ -177,7 +182,10 @@ class ProtocolDetector(asyncio.Protocol):
         try:
             if self.remote.tls is None:
                 self.remote.tls = TlsLayer(
-                    transport, source.context(), self._context.turns, self._context.memory.grew
+                    transport,
+                    source.context(),
+                    self._context.turns,
+                    self._context.memory.record_growth,
                 )
             layer = self.remote.tls
             is_complete = layer.shake_hands(data)
@@ -187,7 +195,7 @@ class ProtocolDetector(asyncio.Protocol):
         except (OSError, ValueError) as error:
             self._reject(source.explain(error))
             return
-        self._context.memory.grew(layer.memory_bytes)
+        self._context.memory.record_growth(layer.memory_bytes)
         if is_complete:
             self._tls = layer.session
             self._task = self._context.loop.create_task(self._check_certificate(source, layer))
@@ -286,6 +294,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._start(transport, connection, self._data)
 
     def _hand_over(self) -> asyncio.Transport:
+        """Stop tracking this connection as a new one, and return its transport."""
         assert self._transport is not None
         self._no_longer_pending()
         return self._transport

@@ -18,7 +18,7 @@ Close = Callable[[str], None]
 """A function that closes a connection. Its argument is the reason, which is logged."""
 
 
-class Evictable:
+class EvictableConnections:
     """The connections that the server may close to make room for new ones."""
 
     def __init__(self) -> None:

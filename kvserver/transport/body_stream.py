@@ -37,7 +37,8 @@ class BodyStream:
         self._changed.set()
 
     def fail(self) -> None:
-        """Make the reader raise ConnectionResetError, because the client has disconnected."""
+        """Record that the client has disconnected. If the body is incomplete, the iterator raises
+        `ConnectionResetError` after the chunks that have arrived."""
         self._is_truncated = not self._ended
         self._on_read = lambda size: None  # break the reference cycle with the connection
         self.end()

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from kvserver.transport.admission import Evictable
+from kvserver.transport.admission import EvictableConnections
 from kvserver.transport.errors import INTERNAL, RpcError
 from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse, text_response
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_budget import Holder, MemoryBudget
+from kvserver.transport.memory_budget import MeasuredConnection, MemoryBudget
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.remote import Remote
 from kvserver.transport.sending_threads import SendingThreads
@@ -31,7 +31,7 @@ WebSocketRefusal = Callable[[HttpRequest], HttpResponse | None]
 """A function that returns an error response for a WebSocket handshake, or None to accept it."""
 
 
-class Connection(Holder, Protocol):
+class Connection(MeasuredConnection, Protocol):
     """The interface that the server uses for connections of any protocol."""
 
     @property
@@ -58,11 +58,11 @@ class ServerContext:
     outbox: Outbox
     sending_threads: SendingThreads | None
     connections: set[Connection]
-    pending: set[Holder]
+    pending: set[MeasuredConnection]
     """The accepted connections whose protocol isn't known yet."""
     memory: MemoryBudget
     is_valid_token: Callable[[str], bool]
-    unused: Evictable = field(default_factory=Evictable)
+    unused: EvictableConnections = field(default_factory=EvictableConnections)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
     is_draining: bool = False

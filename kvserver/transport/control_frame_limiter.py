@@ -1,8 +1,10 @@
 """Protects the server from floods of HTTP/2 frames that carry no request data.
 
-Empty DATA, PRIORITY, SETTINGS, PING, RST_STREAM, WINDOW_UPDATE and unknown frames are cheap to
-send, but must be parsed or answered. A client's allowance of such frames grows with time and with
-its useful traffic: open and completed calls, messages and response bytes."""
+These *control frames* are empty DATA, PRIORITY, SETTINGS, PING, RST_STREAM, WINDOW_UPDATE and
+unknown frames. They are cheap to send, but the server must parse or answer them.
+
+A busy client needs many control frames. So the number that a client may send, its *allowance*,
+grows with time and with its useful traffic: calls, stream messages and response bytes."""
 
 from __future__ import annotations
 

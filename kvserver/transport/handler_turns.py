@@ -1,4 +1,8 @@
-"""Schedules the handler tasks of one connection."""
+"""Keeps a connection with many handler tasks from delaying other connections.
+
+Connections wait in one queue for time on the event loop (turns.py). A connection has its *turn*
+when it reaches the front. All handler tasks of a connection share one place in that queue, so each
+turn resumes only one task."""
 
 from __future__ import annotations
 
@@ -13,8 +17,7 @@ SECONDS_PER_BODY_BYTE: Final = 1e-6
 
 
 class HandlerTurns:
-    """Resumes the handler tasks of one connection one at a time. This keeps a connection with many
-    tasks from taking more than its share of the event loop."""
+    """Resumes the waiting handler tasks of one connection, one at a time."""
 
     __slots__ = ("_loop", "_turns", "_waiting")
 
@@ -24,8 +27,8 @@ class HandlerTurns:
         self._waiting: deque[tuple[asyncio.Future[None], float]] = deque()
 
     async def begin(self, body: bytes) -> None:
-        """Pause before an HTTP request with this body is handled, if request processing has used up
-        its time budget for this event loop iteration."""
+        """Wait until an HTTP request with this `body` may be handled. Returns at once unless the
+        connections have used up their time for this event loop iteration."""
         if self._turns.check_clock():
             await self.next_turn(TASK_SECONDS + len(body) * SECONDS_PER_BODY_BYTE)
 

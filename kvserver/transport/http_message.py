@@ -12,6 +12,7 @@ from kvserver.transport.remote import Remote
 TEXT_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 JSON_HEADERS = {"Content-Type": "application/json"}
 BODILESS = frozenset((204, 304))
+"""The HTTP statuses whose responses have no body."""
 QUERY_BYTES_MAX = 1024
 QUERY_FIELDS_MAX = 16
 
@@ -74,7 +75,8 @@ NOT_FOUND = text_response(404, "404 page not found")
 
 
 def response_headers(response: HttpResponse, head_only: bool) -> list[tuple[str, str]]:
-    """Return the headers with lower-case names, adding date and content-length if needed."""
+    """Return the response's headers with lower-case names, adding date and content-length if
+    needed. `head_only` is whether the request's method is HEAD."""
     headers = [(name.lower(), str(value)) for name, value in response.headers.items()]
     names = {name for name, _ in headers}
     if "date" not in names:

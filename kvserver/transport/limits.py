@@ -31,8 +31,8 @@ class TransportLimits:
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
-    """When a stream has this many bytes of queued output, its handler must stop sending until a
-    quarter is left. The mark is lower while memory is short."""
+    """When a stream has this many bytes of queued output, its handler must stop sending until the
+    queue has shrunk to a quarter of this size. The limit is lower during a memory shortage."""
     flush_bytes: int = 256 * 1024
     """When this much output is pending, it is written to the socket before more input is parsed."""
     socket_high_water_bytes: int = 1024 * 1024
@@ -57,16 +57,18 @@ class TransportLimits:
     shortage_seconds: float = 3.0
     """How long calls wait for memory before that is reported. Many clients give up after 5 s."""
     stall_seconds: float = 15.0
-    """A client that stalls this long is disconnected if other calls wait for its memory."""
+    """A client that reads or sends almost nothing for this long is disconnected, if calls are
+    waiting for the memory that it holds."""
     connections_max: int = 2**31 - 1
-    """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
-    that hasn't sent a request yet, if there is one."""
+    """Maximum connections on all listeners of a server. Above the limit, the server closes a
+    connection that hasn't sent a request yet, which may be the new connection."""
     accepts_per_iteration: int = 1
     """How many connections a TCP listener accepts, and how many TLS handshakes it begins, in one
     event loop iteration. Each listener uses this number of file descriptors."""
 
     # Time
     preface_seconds: float = 10.0
+    """How long a new connection may take to send the first bytes, which show its protocol."""
     linger_seconds: float = 5.0
     """How long a closed HTTP/2 connection may take to send its last output."""
     handshake_seconds: float = 10.0
@@ -78,7 +80,7 @@ class TransportLimits:
     keepalive_seconds: float = 7200.0
     keepalive_timeout_seconds: float = 20.0
 
-    # Control frames, which cause work but advance no request
+    # HTTP/2 frames without request data, such as PING (control_frame_limiter.py)
     control_frames_burst: int = 2000
     control_frames_per_second: float = 200.0
 

@@ -1,22 +1,27 @@
-"""The memory budget of all connections of a server. While it is used up, work waits.
+"""Limits the memory that all connections of a server use together.
 
-The budget has three shares (memory_share.py), so that no kind of work starves another:
+Many large requests or responses at once could exhaust the server's memory. So each must first
+reserve memory from a budget, and waits while the budget is used up.
 
-- `responses`: unary responses, from the start of the read until they are sent.
+The budget is divided into three *shares*, so that no kind of traffic starves another:
+
+- `responses`: unary responses, from when the handler starts to read the data until they are sent.
 - `streams`: the unsent messages of streams, such as watch events.
 - `requests`: large requests, from their arrival until they are answered.
 
-A fourth share, `uploads`, is in addition to the budget. It holds each large request until the
-request is complete and has room in `requests`. So a slow sender never delays complete requests.
+A fourth share, `uploads`, is in addition to the budget. A large request counts there until it has
+arrived completely and fits into `requests`. So a slow sender never delays complete requests.
 
-Connections report when their memory grows, but not when it shrinks. Instead, the budget measures
-all connections after enough growth, and repeatedly while work waits.
+An *account* records how much one connection uses of one share (memory_share.py). Connections report
+when their buffers grow, but not when they shrink. To correct the accounts, the budget measures all
+connections after enough growth, and repeatedly while a call waits for memory.
 
-A connection is closed in two cases:
+The budget closes a connection in two cases:
 
-- Its client has stalled, and other work waits for its memory.
-- All connections together exceed a ceiling far above the budget. The ceiling limits the memory
-  that is used without waiting, such as that of headers and open calls.
+- The client has *stalled*: it has almost stopped reading or sending, and holds memory for which
+  calls are waiting.
+- All connections together exceed the *ceiling*, a second limit far above the budget. The ceiling
+  also covers memory that needs no reservation, such as headers and open calls.
 
 Used only on the event loop."""
 
@@ -29,14 +34,15 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from kvserver.platform.scheduler import WorkQueue
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_share import SMALL_BYTES, Account, Share
+from kvserver.transport.memory_share import SMALL_BYTES, MemoryAccount, Share
 from kvserver.transport.remote import Remote
 
 CONNECTION_BYTES: Final = 10 * 1024
 """The memory of an idle connection without TLS."""
 POLL_SECONDS: Final = 0.005
 POLL_FACTOR: Final = 10
-"""While work waits, the pause after a measurement is at least this many times its duration."""
+"""While calls wait for memory, all connections are measured repeatedly. The pause after a
+measurement is at least this many times as long as the measurement took."""
 WAITING: Final = "calls are waiting for memory"
 STALLED: Final = "closed a connection that holds memory and makes no progress"
 FLOODED: Final = "closed a connection because open connections and calls use too much memory"
@@ -56,11 +62,11 @@ class Usage(NamedTuple):
     is_receiving: bool = False
     """Whether memory is reserved for a request that hasn't arrived completely."""
     shared: Sequence[tuple[int, int]] = ()
-    """The queued messages that other streams may be sending too. They are counted only once.
-    Each is a pair: the `id` of its content, and its size within `stream_bytes`."""
+    """The queued messages that other streams may be sending too, so that the budget can count each
+    message only once. Each item is (`id` of the content, its size within `stream_bytes`)."""
 
 
-class Holder(Protocol):
+class MeasuredConnection(Protocol):
     """The interface through which the memory budget measures and closes a connection."""
 
     @property
@@ -83,7 +89,8 @@ class Shortage(NamedTuple):
 
 
 class _Progress(NamedTuple):
-    """When a client last made progress, in monotonic seconds, and its traffic until then."""
+    """The monotonic time at which a client last made progress, and the number of bytes that it had
+    sent and received by then."""
 
     at: float
     transferred_bytes: int
@@ -96,7 +103,7 @@ class MemoryBudget:
         self,
         queue: WorkQueue,
         limits: TransportLimits,
-        connections: Callable[[], list[Holder]],
+        connections: Callable[[], list[MeasuredConnection]],
         log: Callable[[str, str, dict[str, Any]], None],
     ) -> None:
         eighth = limits.memory_budget_bytes // 8
@@ -122,20 +129,20 @@ class MemoryBudget:
         self._timer: asyncio.TimerHandle | None = None
         self._measured_at = self._clock()
         self._poll_seconds = POLL_SECONDS
-        self._progress: dict[Account, _Progress] = {}
+        self._progress: dict[MemoryAccount, _Progress] = {}
 
     def new_remote(self) -> Remote:
         """Create the `Remote` for a new connection, with an account in each share of the budget."""
         return Remote(
             "",
-            uploads=Account(self.uploads),
-            requests=Account(self.requests),
-            responses=Account(self.responses),
-            streams=Account(self.streams),
-            grew=self.grew,
+            uploads=MemoryAccount(self.uploads),
+            requests=MemoryAccount(self.requests),
+            responses=MemoryAccount(self.responses),
+            streams=MemoryAccount(self.streams),
+            record_growth=self.record_growth,
         )
 
-    def grew(self, size: int) -> None:
+    def record_growth(self, size: int) -> None:
         """Record that a connection may hold `size` more bytes than before. After enough growth,
         schedule a measurement of all connections."""
         self._growth_bytes += size
@@ -171,17 +178,17 @@ class MemoryBudget:
         if any(share.waiting for share in self.shares):
             self._schedule_measurement()
 
-    def _update_accounts(self, usages: dict[Holder, Usage]) -> None:
-        counted: dict[int, int] = {}  # the bytes already counted of each shared message
+    def _update_accounts(self, usages: dict[MeasuredConnection, Usage]) -> None:
+        counted_bytes: dict[int, int] = {}  # by the `id` of each shared message
         remotes: list[Remote] = []
         for connection, usage in usages.items():
             remote = connection.remote
             remotes.append(remote)
             stream_bytes = usage.stream_bytes
             for content, size in usage.shared:
-                before = counted.get(content, 0)
+                before = counted_bytes.get(content, 0)
                 stream_bytes -= min(size, before)
-                counted[content] = max(size, before)
+                counted_bytes[content] = max(size, before)
             remote.responses.set_unsent(usage.response_bytes, usage.largest_response_bytes)
             remote.streams.set_unsent(stream_bytes, min(stream_bytes, usage.largest_stream_bytes))
             for account in _accounts(remote):
@@ -191,7 +198,9 @@ class MemoryBudget:
         self.responses.recount([remote.responses for remote in remotes])
         self.streams.recount([remote.streams for remote in remotes])
 
-    def _report_shortage(self, share: Share, usages: dict[Holder, Usage], now: float) -> None:
+    def _report_shortage(
+        self, share: Share, usages: dict[MeasuredConnection, Usage], now: float
+    ) -> None:
         """Update the share's entry in `shortages`, and log the beginning of a shortage."""
         if not share.waiting:
             self._waiting_since.pop(share, None)
@@ -218,17 +227,17 @@ class MemoryBudget:
             self._log("warn", WAITING, fields)
         self.shortages[share] = Shortage(seconds, address)
 
-    def _close_stalled(self, usages: dict[Holder, Usage], now: float) -> None:
-        """Find the stalled connections whose memory other work waits for, and close the one that
-        holds the most. The next measurement shows whether that was enough."""
-        earlier = self._progress
+    def _close_stalled(self, usages: dict[MeasuredConnection, Usage], now: float) -> None:
+        """Close at most one stalled connection: the one that holds the most memory for which calls
+        are waiting. The next measurement shows whether another must be closed."""
+        previous_progress = self._progress
         self._progress = {}
-        largest: Holder | None = None
+        largest: MeasuredConnection | None = None
         largest_bytes = SMALL_BYTES
         for connection, usage in usages.items():
             for account in _blocked_on_client(connection.remote, usage):
                 transferred = connection.transferred_bytes()
-                progress = earlier.get(account)
+                progress = previous_progress.get(account)
                 if progress is None or transferred - progress.transferred_bytes >= SMALL_BYTES:
                     progress = _Progress(now, transferred)
                 self._progress[account] = progress
@@ -244,25 +253,28 @@ class MemoryBudget:
             self.closed_total["stalled"] += 1
             self._close(largest, STALLED, largest_bytes)
 
-    def _enforce_ceiling(self, usages: dict[Holder, Usage]) -> None:
+    def _enforce_ceiling(self, usages: dict[MeasuredConnection, Usage]) -> None:
         """Close connections if together they hold more memory than the ceiling.
 
         Anonymous connections are closed first. Among equally trusted connections, the host that
         holds the most memory comes first, beginning with its largest connection."""
         ceiling_bytes = self._limits.memory_ceiling_bytes
-        sizes = {holder: _total_bytes(holder.remote, usage) for holder, usage in usages.items()}
+        sizes = {
+            connection: _total_bytes(connection.remote, usage)
+            for connection, usage in usages.items()
+        }
         if sum(sizes.values()) <= ceiling_bytes:
             return
         # The budget admits a response of any size, so the largest one doesn't count.
-        outputs = {holder: _largest_bytes(holder.remote) for holder in usages}
-        exempt = max(outputs, key=lambda holder: outputs[holder])
+        outputs = {connection: _largest_bytes(connection.remote) for connection in usages}
+        exempt = max(outputs, key=lambda connection: outputs[connection])
         sizes[exempt] -= outputs[exempt]
         total = sum(sizes.values())
         if total <= ceiling_bytes:
             return
         by_host: Counter[str] = Counter()
-        for holder, size in sizes.items():
-            by_host[holder.remote.host] += size
+        for connection, size in sizes.items():
+            by_host[connection.remote.host] += size
         ranked = sorted(
             sizes,
             key=lambda candidate: (
@@ -273,12 +285,12 @@ class MemoryBudget:
         )
         # Go below the ceiling, to leave room for the growth until the next measurement.
         while total > ceiling_bytes - self._growth_bytes_max:
-            holder = ranked.pop()
-            total -= sizes[holder]
+            connection = ranked.pop()
+            total -= sizes[connection]
             self.closed_total["flood"] += 1
-            self._close(holder, FLOODED, sizes[holder])
+            self._close(connection, FLOODED, sizes[connection])
 
-    def _close(self, connection: Holder, message: str, size: int) -> None:
+    def _close(self, connection: MeasuredConnection, message: str, size: int) -> None:
         fields = {"remote-addr": connection.remote.address, "bytes": size}
         if self._limits.memory_advice:
             fields["advice"] = self._limits.memory_advice
@@ -286,11 +298,11 @@ class MemoryBudget:
         connection.abort()
 
 
-def _accounts(remote: Remote) -> list[Account]:
+def _accounts(remote: Remote) -> list[MemoryAccount]:
     return [remote.uploads, remote.requests, remote.responses, remote.streams]
 
 
-def _blocked_on_client(remote: Remote, usage: Usage) -> list[Account]:
+def _blocked_on_client(remote: Remote, usage: Usage) -> list[MemoryAccount]:
     """Return the accounts whose memory is freed only if the client reads or sends."""
     accounts = []
     if usage.is_receiving:

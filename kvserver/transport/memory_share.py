@@ -1,21 +1,25 @@
-"""A share of the memory budget, and the queues of the work that waits for it.
+"""Decides whether a request, response or stream message gets memory now or has to wait.
 
-*Work* is anything that needs memory: a request, a response or a stream's message.
+Terms:
 
-Each connection has an `Account` in each `Share`. An account's *room* is the share's free memory
-minus the memory that the account already holds. So one connection takes at most half of a share.
-The largest piece of work isn't counted, because a response of any size must be served.
+- *Work* is a request, a response or a stream's message. It reserves memory before it starts.
+- A *share* is the part of the server's memory budget for one kind of work (memory_budget.py).
+- An *account* records how much one connection has reserved in one share.
+- An account's *room* is the share's free memory minus the memory that the account already holds.
+  For example, the only user of a 100 MB share has no room left when it holds 50 MB.
 
-Work starts only if it leaves room for smaller work, so that a get never waits for large lists:
+The largest reservation doesn't count as used memory, because a response of any size must be served.
 
-- Work up to `ORDINARY_BYTES` must leave twice its own size.
-- Larger work must leave half of the share.
+A small get must never wait for large lists. So work starts only if enough room remains afterwards:
 
-Work that can't start is queued behind the same connection's work of a similar size. These queues
-take turns.
+- Work up to `ORDINARY_BYTES` must leave room for twice its own size.
+- Larger work must leave room for half of the share.
 
-Work must release what it holds in a share before it waits for that share. Then only running work
-and unsent output hold memory, and waiting can't deadlock. Used only on the event loop."""
+Otherwise, the work waits in a queue. Each account has separate queues for different sizes, and all
+queues of a share are served in rotation.
+
+To avoid a deadlock, work must release its memory in a share before it waits for that share. Used
+only on the event loop."""
 
 from __future__ import annotations
 
@@ -29,11 +33,12 @@ from kvserver.platform.scheduler import WorkQueue, do_nothing
 SMALL_BYTES: Final = 16 * 1024
 """Requests, responses and stream messages up to this size never wait for memory."""
 ORDINARY_BYTES: Final = 3 * 1024 * 1024
-"""Work up to this size never waits for larger work. By default, that is enough for a watch event
-with the largest value and its previous value."""
+"""A reservation up to this size never waits behind larger reservations. With the default limits,
+this size is enough for a watch event with the largest value and its previous value."""
 UNLIMITED_BYTES: Final = 2**60
 BATCHES_PER_SHARE: Final = 32
-"""A stream's next batch of output is limited to the room for large work divided by this number."""
+"""One batch of a stream's output may take 1/N of the memory that is available for large
+reservations. This is N."""
 
 
 class Waiter(NamedTuple):
@@ -45,7 +50,7 @@ class Waiter(NamedTuple):
     start: Callable[[], None]
 
 
-class Tally:
+class ReservationTally:
     """Tracks the total size of a set of memory reservations, and the size of the largest
     reservation."""
 
@@ -76,7 +81,7 @@ class Tally:
                 if before == self.largest_bytes:
                     self.largest_bytes = max(counts) if counts else 0
 
-    def add(self, other: Tally) -> None:
+    def add(self, other: ReservationTally) -> None:
         self.total_bytes += other.total_bytes
         self.largest_bytes = max(self.largest_bytes, other.largest_bytes)
         for size, count in other._counts.items():
@@ -97,15 +102,19 @@ class Share:
         free, `queue` runs the callbacks of the waiting reservations."""
         self.name = name
         self.limit_bytes = limit_bytes
-        self.all_clients = Tally()
-        self.users = Tally()
+        self.all_clients = ReservationTally()
+        self.users = ReservationTally()
         """The reservations of authenticated clients. They are also counted separately, so that
         anonymous clients can't make authenticated clients wait."""
-        self.waiting: OrderedDict[tuple[Account, int], OrderedDict[object, Waiter]] = OrderedDict()
-        """The queue of each account and size class, in the order of their turns."""
+        self.waiting: OrderedDict[tuple[MemoryAccount, int], OrderedDict[object, Waiter]] = (
+            OrderedDict()
+        )
+        """The waiting reservations, in one queue for each (account, size class). The first queue is
+        served first."""
         self.waits_total = 0
         self.is_admitting = False
-        """Whether memory was freed that waiting work may use. New work must not take it first."""
+        """Whether `_admit_next` is scheduled. Until it has run, new reservations must not take the
+        free memory, because waiting reservations come first."""
         self.on_wait = on_wait
         self._queue = queue
 
@@ -117,10 +126,10 @@ class Share:
     def waiting_count(self) -> int:
         return sum([len(queue) for queue in self.waiting.values()])
 
-    def recount(self, accounts: list[Account]) -> None:
+    def recount(self, accounts: list[MemoryAccount]) -> None:
         """Add up the accounts of all open connections, after they have been measured."""
-        self.all_clients = Tally()
-        self.users = Tally()
+        self.all_clients = ReservationTally()
+        self.users = ReservationTally()
         for account in accounts:
             if account.used_bytes:
                 self.all_clients.add(account.tally)
@@ -148,7 +157,7 @@ class Share:
                 return
 
 
-class Account:
+class MemoryAccount:
     """The memory that one connection uses in a share. All sizes are in bytes. A piece of work needs
     `size * copies` bytes; for example, converting a response to JSON makes several copies.
 
@@ -159,8 +168,9 @@ class Account:
         """Create an account in `share`. If `share` is None, the account's memory is unlimited."""
         self.share = share or Share()
         self.is_anonymous = True
-        self.tally = Tally()
+        self.tally = ReservationTally()
         self.holds: dict[object, int] = {}
+        """The number of bytes that are reserved for each owner."""
         self.waiting: dict[object, int] = {}
         """The size that each owner waits for."""
         self._unsent_bytes = 0
@@ -184,8 +194,9 @@ class Account:
     def fits(self, size: int, copies: int = 1) -> bool:
         """Whether reserving `size * copies` bytes would leave enough memory for smaller
         reservations."""
-        # The largest reservation is exempt from the limit. So a new reservation costs at most the
-        # size of the current largest reservation, which would lose its exemption.
+        # The largest reservation doesn't count against the limit. If the new reservation becomes
+        # the largest, the previous largest counts instead. So the cost is the smaller of the two
+        # sizes. It is subtracted twice, as in `_room_bytes`: for the share and for this account.
         largest_bytes = self._competing_work().largest_bytes
         room_bytes = self._room_bytes()
         room_bytes -= min(size * copies, largest_bytes)
@@ -293,7 +304,7 @@ class Account:
             if not queue:
                 del self.share.waiting[key]
 
-    def _competing_work(self) -> Tally:
+    def _competing_work(self) -> ReservationTally:
         """Return the reservations that count against this connection's limit. For an authenticated
         client, the reservations of anonymous clients don't count."""
         return self.share.all_clients if self.is_anonymous else self.share.users

@@ -1,7 +1,10 @@
 """Passes the input of a TLS, HTTP/1.1 or WebSocket connection to its parser, a little at a time.
 
-Invariant: the socket is read only while no input is buffered, so the kernel's buffers slow down a
-fast client. Used only on the event loop."""
+Parsing a large input at once would delay other connections. So the connection parses a part, and
+then waits for its next *turn* in a queue of connections (turns.py).
+
+The socket isn't read while unparsed input is buffered. The kernel's buffers then fill up, which
+slows down a fast client. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -77,17 +80,17 @@ class PacedInput:
         """Parse the next part of the buffered input, now or after other connections have run."""
         if self._awaits_turn:
             return
-        used = 0
+        parsed_bytes = 0
         while self._parsed_offset < len(self._buffer):
             size = self._bytes_max()
             if not size:
                 break
-            if used and (used >= SLICE_BYTES or self._turns.check_clock()):
+            if parsed_bytes and (parsed_bytes >= SLICE_BYTES or self._turns.check_clock()):
                 self.await_turn()
                 break
             piece = self._buffer[self._parsed_offset : self._parsed_offset + size]
             self._parsed_offset += len(piece)
-            used += len(piece)
+            parsed_bytes += len(piece)
             self._handle(piece)
         if self._parsed_offset >= len(self._buffer):
             self._buffer = b""

@@ -1,4 +1,4 @@
-"""The client at the other end of a connection."""
+"""The client at the other end of a connection: its address, identity and memory use."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvserver.transport.memory_share import Account
+from kvserver.transport.memory_share import MemoryAccount
 from kvserver.transport.tls import TlsLayer
 
 _IPV4_IN_IPV6 = "::ffff:"
@@ -32,11 +32,13 @@ class Remote:
     request_bytes: int = 0
     """The number of bytes of this connection's requests that handlers currently keep in memory."""
     # The memory that this connection uses in each category of memory_budget.py.
-    uploads: Account = field(default_factory=Account, compare=False, repr=False)
-    requests: Account = field(default_factory=Account, compare=False, repr=False)
-    responses: Account = field(default_factory=Account, compare=False, repr=False)
-    streams: Account = field(default_factory=Account, compare=False, repr=False)
-    grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
+    uploads: MemoryAccount = field(default_factory=MemoryAccount, compare=False, repr=False)
+    requests: MemoryAccount = field(default_factory=MemoryAccount, compare=False, repr=False)
+    responses: MemoryAccount = field(default_factory=MemoryAccount, compare=False, repr=False)
+    streams: MemoryAccount = field(default_factory=MemoryAccount, compare=False, repr=False)
+    record_growth: Callable[[int], None] = field(
+        default=lambda size: None, compare=False, repr=False
+    )
     """A callback that reports to the memory budget how many more bytes this connection holds."""
 
     @property

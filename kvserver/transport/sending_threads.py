@@ -1,8 +1,8 @@
-"""Threads that send large responses.
+"""Threads that write large responses to sockets, so that the event loop doesn't have to.
 
-Copying a megabyte into a socket takes the kernel about 0.4 ms, during which the event loop would
-be blocked. The threads never wait: what a socket doesn't accept goes back to the event loop.
-"""
+Copying a megabyte into a socket takes the kernel about 0.4 ms, which would block the event loop. A
+thread never waits for a slow client: if the socket is full, the thread returns the unsent data to
+the event loop."""
 
 from __future__ import annotations
 

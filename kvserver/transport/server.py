@@ -21,7 +21,7 @@ from kvserver.transport.context import (
 from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_budget import Holder, MemoryBudget
+from kvserver.transport.memory_budget import MeasuredConnection, MemoryBudget
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.sockets import bound_socket
 from kvserver.transport.tls import TlsSource
@@ -51,13 +51,14 @@ class Server:
         traffic: Traffic | None = None,
         is_valid_token: Callable[[str], bool] = lambda token: False,
     ) -> None:
-        """Create a server. It accepts WebSockets only if `websocket_refusal` is given."""
+        """Create a server without listeners. It accepts WebSockets only if `websocket_refusal` is
+        given. The types of the callbacks are described in context.py."""
         loop = asyncio.get_running_loop()
         limits = limits or TransportLimits()
         turns = turns or Turns(Scheduler(loop, loop.time))
         traffic = traffic or Traffic(loop)
         threads = SendingThreads(loop, limits.sending_threads) if limits.sending_threads else None
-        pending: set[Holder] = set()
+        pending: set[MeasuredConnection] = set()
         self.context = ServerContext(
             loop=loop,
             limits=limits,
@@ -94,7 +95,10 @@ class Server:
         accept_plain: bool = False,
         reuse_port: bool = False,
     ) -> tuple[str, int]:
-        """Start a listener (see `Acceptor`), and return its host and port. Raises `OSError`."""
+        """Listen on a TCP port, and return the bound host and port. With `tls`, connections without
+        TLS are accepted only if `accept_plain` is set.
+
+        Raises `OSError` if `host` can't be resolved or the address can't be bound."""
         loop = asyncio.get_running_loop()
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         bound = await bound_socket(host, port, reuse_port=reuse_port)
@@ -115,7 +119,8 @@ class Server:
         *,
         accept_plain: bool = False,
     ) -> str:
-        """Listen on the Unix socket `path`, which is removed at shutdown. Raises `OSError`."""
+        """Listen on the Unix socket `path`, and return `path`. The file is removed at shutdown.
+        Raises `OSError` if the socket can't be created."""
         loop = asyncio.get_running_loop()
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         self._listeners.append(await loop.create_unix_server(accept, path, backlog=BACKLOG))

@@ -25,6 +25,8 @@ STREAMS_CHECKED_MAX = 10_000
 
 
 class CompletedCall(NamedTuple):
+    """A unary call that has ended. `remote` is the client's address, and `code` the gRPC status."""
+
     path: str
     remote: str
     took_seconds: float
@@ -129,12 +131,12 @@ def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
 def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> None:
     """Arrange for `report` to be called when `call` ends. The reported duration starts at `since`,
     an event loop time. Callbacks that were registered earlier still run."""
-    earlier = call.on_end
+    previous_on_end = call.on_end
 
     def ended(code: int, parts: Sequence[bytes]) -> None:
         call.on_end = None  # break the reference cycle between this closure and the call
-        if earlier is not None:
-            earlier(code, parts)
+        if previous_on_end is not None:
+            previous_on_end(code, parts)
         took = call.context.loop.time() - since
         remote = call.remote.address
         report(CompletedCall(call.method.path, remote, took, call.request, code, parts))

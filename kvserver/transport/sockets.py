@@ -1,9 +1,10 @@
-"""Creates listening TCP sockets, at the same addresses as etcd does.
+"""Creates listening TCP sockets, and measures the undelivered output of a connection.
 
-- A name with several addresses gets one socket, at its first IPv4 address if it has one. A host
-  without IPv6 often still has `::1 localhost` in /etc/hosts, where nothing can listen.
-- `0.0.0.0` and `::` both mean every address of both families.
-"""
+The address to listen on is chosen as in etcd:
+
+- A host name with several addresses gets one socket, and IPv4 is preferred. The reason is that a
+  machine without IPv6 often still has `::1 localhost` in /etc/hosts, but can't listen on `::1`.
+- `0.0.0.0` and `::` both mean all IPv4 and IPv6 addresses."""
 
 from __future__ import annotations
 
@@ -21,7 +22,8 @@ _NO_IPV6 = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 
 async def address_to_listen_at(host: str) -> str:
-    """Return the IP address to bind for the `host` of a listen URL. Raises `OSError`."""
+    """Return the IP address to bind for the `host` of a listen URL. Raises `OSError` if `host`
+    can't be resolved."""
     loop = asyncio.get_running_loop()
     if host in _ANY_HOSTS:
         return ANY_ADDRESS
@@ -36,7 +38,8 @@ async def address_to_listen_at(host: str) -> str:
 
 
 async def bound_socket(host: str, port: int, *, reuse_port: bool = False) -> socket.socket:
-    """Return a bound socket for a listener. Raises `OSError`."""
+    """Return a bound socket for a listener. Raises `OSError` if `host` can't be resolved or the
+    address can't be bound."""
     address = await address_to_listen_at(host)
     if address != ANY_ADDRESS:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -64,7 +67,7 @@ def undelivered_bytes(transport: asyncio.Transport) -> int:
 
 
 def _bind(family: int, address: str, port: int, reuse_port: bool) -> socket.socket:
-    # Naming the protocol makes asyncio send each message at once (TCP_NODELAY), as uvloop does.
+    # Pass IPPROTO_TCP, because only then does asyncio set TCP_NODELAY, as uvloop does.
     bound = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

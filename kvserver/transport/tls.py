@@ -1,5 +1,9 @@
-"""TLS for the transport: the `TlsSource` interface, the layer that encrypts a connection, and a
-parser for the server name in a ClientHello, which a failed handshake doesn't report."""
+"""The server's side of TLS.
+
+- `TlsSource` is the interface that supplies a listener's certificates and checks its clients.
+- `TlsLayer` encrypts and decrypts one connection.
+- `server_name_of` reads the requested server name from a ClientHello. The log needs that name for a
+  failed handshake, whose error doesn't include it."""
 
 from __future__ import annotations
 
@@ -52,23 +56,25 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     """The server's side of TLS, between a socket and an HTTP connection. The socket uses this layer
     as its asyncio protocol, and the connection uses it as its transport.
 
-    The event loop's own TLS layer can't be measured, and keeps buffers as large as its largest read
-    and write until the connection ends. This layer gives OpenSSL one record at a time, and leaves
-    all other buffering to the socket's transport. Connections take turns to decrypt their input,
-    because even empty records cost time. Used only on the event loop."""
+    It replaces the event loop's TLS layer, whose buffers can't be measured and never shrink. This
+    layer gives OpenSSL one record at a time, and leaves all other buffering to the socket's
+    transport.
+
+    Input is decrypted in steps, between which other connections run, because even empty records
+    cost time. Used only on the event loop."""
 
     def __init__(
         self,
         socket: asyncio.Transport,
         context: ssl.SSLContext,
         turns: Turns,
-        grew: Callable[[int], None],
+        record_growth: Callable[[int], None],
     ) -> None:
-        """`grew` reports to the memory budget how many received bytes are waiting to be
-        decrypted."""
+        """`record_growth` is called with the number of received bytes that wait to be decrypted, so
+        that the memory budget can count them."""
         self._socket = socket
         self._turns = turns
-        self._grew = grew
+        self._record_growth = record_growth
         self._input: PacedInput | None = None
         self._is_paused = False
         self._incoming = ssl.MemoryBIO()
@@ -88,8 +94,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     @property
     def memory_bytes(self) -> int:
-        """The estimated memory of the session, with its buffered input. OpenSSL keeps what it
-        has parsed, so a handshake of twice the usual size counts as two sessions."""
+        """The estimated memory of the session, with its buffered input. OpenSSL keeps the parsed
+        handshake, so every full `USUAL_HANDSHAKE_BYTES` of it counts as one more session."""
         sessions = 1 + self._handshake_bytes // USUAL_HANDSHAKE_BYTES
         session_bytes = SESSION_BYTES if self._is_established else HANDSHAKING_BYTES
         input_bytes = self._input.held_bytes if self._input else 0
@@ -97,7 +103,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def shake_hands(self, data: bytes) -> bool:
         """Pass received `data` to the TLS handshake, and return whether the handshake is complete.
-        Raises `ssl.SSLError`, or `TlsRefused` if the handshake is too large."""
+        Raises `ssl.SSLError` if the handshake fails, and `TlsRefused` if it is too large."""
         while data and not self._is_established:
             size = min(RECORD_BYTES, HANDSHAKE_BYTES_MAX - self._handshake_bytes)
             if not size:
@@ -132,7 +138,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         assert self._input is not None
         self._input.feed(data, must_wait=self._turns.check_clock())
         if held := self._input.held_bytes:
-            self._grew(held)
+            self._record_growth(held)
 
     def _bytes_max(self) -> int:
         return 0 if self._is_paused or self._socket.is_closing() else RECORD_BYTES
@@ -154,10 +160,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:
             self.abort()
             return
-        # Disconnect a client that uses up memory by trying to renegotiate.
-        # OpenSSL refuses a renegotiation, but an attempt still costs memory: alerts pile up, and
-        # the first message gets a buffer of the size that it announces. `version()` returns None
-        # while that message is incomplete.
+        # Disconnect a client that tries to renegotiate. OpenSSL refuses, but the attempts cost
+        # memory in two ways. First, OpenSSL's alerts accumulate in `_outgoing`. Second, an
+        # incomplete handshake message gets a buffer of its announced size; `version()` is then
+        # None.
         if self._outgoing.pending > RECORD_BYTES or self.session.version() is None:
             self.abort()
             return
@@ -248,14 +254,14 @@ def _with_separate_session_cache(context: ssl.SSLContext) -> ssl.SSLContext:
 
     Only the settings that a session reads at its creation are copied. The caller must then assign
     `context` to the session, to supply the certificates, CAs, ciphers and ALPN protocols."""
-    own = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    own.minimum_version = context.minimum_version
-    own.maximum_version = context.maximum_version
-    own.verify_mode = context.verify_mode
-    own.verify_flags = context.verify_flags
-    own.options = context.options
-    own.num_tickets = context.num_tickets
-    return own
+    separate_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    separate_context.minimum_version = context.minimum_version
+    separate_context.maximum_version = context.maximum_version
+    separate_context.verify_mode = context.verify_mode
+    separate_context.verify_flags = context.verify_flags
+    separate_context.options = context.options
+    separate_context.num_tickets = context.num_tickets
+    return separate_context
 
 
 def server_name_of(hello: bytes) -> str:
@@ -279,7 +285,8 @@ def _server_name(hello: memoryview) -> str:
 
 
 def _extensions(hello: memoryview) -> Iterator[tuple[int, int, int]]:
-    """Yield the type, offset and size of each extension of a ClientHello. Raises IndexError."""
+    """Yield the type, offset and size of each extension of a ClientHello. Raises `IndexError` if
+    `hello` is truncated."""
     if hello[_MESSAGE_TYPE_OFFSET] != _CLIENT_HELLO:
         return
     at = _RECORD_AND_MESSAGE_BYTES + _VERSION_AND_RANDOM_BYTES

@@ -1,4 +1,4 @@
-"""State that the connections of a server share with the rest of the event loop."""
+"""Gives code outside the server access to its open connections, pending output and slow calls."""
 
 from __future__ import annotations
 

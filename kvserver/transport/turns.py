@@ -1,8 +1,11 @@
 """Shares the event loop's time fairly among the connections of one server.
 
-A connection processes at most `SLICE_BYTES` of input at a time. Then it waits in a queue, and its
-socket isn't read. In each loop iteration, queued input and newly arrived input get about 2 ms each,
-for all connections together. So a client that sends without a pause doesn't delay others."""
+A client that sends without a pause must not delay other clients. So a connection processes at most
+`SLICE_BYTES` of input at a time. If it has more, it stops reading its socket and waits in a queue
+for its next *turn*.
+
+Each loop iteration also has a *time budget*, for all connections together: about 2 ms for the
+queued connections, and about 2 ms for newly arrived input."""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ SLICE_BYTES: Final = 8 * 1024
 CLOCK_CHECK_BYTES: Final = 1024
 """After parsing this much input, a connection checks whether its time budget is used up."""
 CLOCK_CHECK_REQUESTS: Final = 8
+"""The time budget is checked once per this many requests."""
 TASK_SECONDS: Final = 0.0002
 """The estimated time that a handler task takes. It is deducted from the time that connections may
 use in one event loop iteration."""

@@ -161,7 +161,7 @@ async def closed_among(usages: dict[str, Usage]) -> list[str]:
     ]
     loop = asyncio.get_running_loop()
     queue = Scheduler(loop, loop.time).requests
-    MemoryBudget(queue, LIMITS, lambda: connections, lambda *_: None).grew(10**9)
+    MemoryBudget(queue, LIMITS, lambda: connections, lambda *_: None).record_growth(10**9)
     await asyncio.sleep(0)
     return closed
 

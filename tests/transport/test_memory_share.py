@@ -7,15 +7,15 @@ from functools import partial
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES, Account, Share
+from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES, MemoryAccount, Share
 from tests.support.members.manual_loop import ManualLoop
 
 MB = 1_000_000
 
 
-def accounts(count: int, loop: ManualLoop | None = None) -> list[Account]:
+def accounts(count: int, loop: ManualLoop | None = None) -> list[MemoryAccount]:
     share = Share("test", 10 * MB, (loop or ManualLoop()).scheduler.requests)
-    return [Account(share) for _ in range(count)]
+    return [MemoryAccount(share) for _ in range(count)]
 
 
 def test_one_connection_takes_at_most_half_of_a_share() -> None:
@@ -39,7 +39,7 @@ def test_ordinary_work_leaves_room_for_smaller_work() -> None:
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(ORDINARY_BYTES + 1, 99 * MB) | st.none())))
 def test_no_large_work_takes_the_room_of_ordinary_work(steps) -> None:
     share = Share("test", 64 * MB)
-    connections = [Account(share) for _ in range(4)]
+    connections = [MemoryAccount(share) for _ in range(4)]
     for connection, size in steps:
         account = connections[connection]
         if size is None:

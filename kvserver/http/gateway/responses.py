@@ -14,7 +14,7 @@ from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.local_call import RESPONSE_COPIES, LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS
-from kvserver.transport.memory_share import Account
+from kvserver.transport.memory_share import MemoryAccount
 from kvserver.wire.decoding import decode_trusted
 
 IMMEDIATE_BYTES_MAX = 8 * 1024
@@ -65,7 +65,7 @@ def _dump(value: Any) -> bytes:
 
 
 async def to_json(
-    kind: type[Message], parts: list[bytes], account: Account, queue: WorkQueue
+    kind: type[Message], parts: list[bytes], account: MemoryAccount, queue: WorkQueue
 ) -> bytes:
     """Convert the protobuf reply in `parts` to JSON.
 

@@ -1,10 +1,11 @@
-"""A timer wheel that expires gRPC calls at their deadlines.
+"""A timer wheel that fails gRPC calls when their deadlines pass.
 
-Calls are grouped into time slots by deadline, and only the next slot needs a timer. A call expires
-at the end of its slot, so it is never early and at most one slot late.
+To avoid a timer for each call, calls are grouped by deadline into *slots* of 10 ms, and only the
+earliest slot has a timer. A call expires at the end of its slot: never early, and at most one slot
+late.
 
-The wheel reads a clock, because uvloop updates its time only once per iteration. Used only on the
-event loop."""
+The wheel uses `clock` instead of `loop.time()`, which uvloop updates only once per iteration. Used
+only on the event loop."""
 
 from __future__ import annotations
 

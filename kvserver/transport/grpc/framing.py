@@ -18,7 +18,8 @@ _WINDOW_BITS: Final = {b"gzip": 16 + zlib.MAX_WBITS, b"deflate": zlib.MAX_WBITS}
 
 
 def parse_timeout(value: bytes) -> float:
-    """Parse a `grpc-timeout` (at most eight digits and a unit) into seconds."""
+    """Parse a `grpc-timeout` (at most eight digits and a unit) into seconds. Return
+    `MALFORMED_TIMEOUT` if the value is invalid."""
     digits = value[:-1]
     if not digits.isdigit() or len(digits) > 8:
         return MALFORMED_TIMEOUT

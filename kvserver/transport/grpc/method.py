@@ -50,10 +50,13 @@ class MethodCounters:
 
     @property
     def handled(self) -> dict[int, int]:
+        """The number of completed calls, by gRPC status code."""
         return {0: self.ok, **self.failed} if self.ok else dict(self.failed)
 
 
 class Method:
+    """A gRPC method that the server offers. `path` has the form `/package.Service/Method`."""
+
     __slots__ = (
         "counters",
         "handler",

@@ -1,9 +1,11 @@
-"""An HTTP/1.x connection, parsed by httptools and served by one task.
+"""An HTTP/1.x connection: httptools parses its requests, and one task answers them in order.
 
-Pipelined requests are answered in order; parsing and reading pause while too many wait. Invariants:
-the sizes of head and body are limited while they are read; after a protocol error or an oversized
-request, the connection sends the response and closes. Used only on the event loop.
-"""
+A client may send further requests before it has a response (pipelining). They are queued, and the
+connection stops reading while the queue is full.
+
+The sizes of a request's *head* (request line and headers) and body are checked while they arrive.
+After an oversized or malformed request, the connection sends an error response and closes. Used
+only on the event loop."""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ FIELD_BYTES = 256
 """The memory of a parsed header, without its text."""
 OPTIONS_MAX = 32
 """Maximum number of options that are read from a `Connection` header."""
-Queued = tuple[HttpRequest | HttpResponse, bool]
+QueueItem = tuple[HttpRequest | HttpResponse, bool]
 """A queued HTTP request or error response, and whether the connection stays open afterwards."""
 
 
@@ -56,7 +58,7 @@ class Http1Connection(asyncio.Protocol):
         self._parser = httptools.HttpRequestParser(self)
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
         self._turns = HandlerTurns(context.loop, context.turns)
-        self._queue: deque[Queued] = deque()
+        self._queue: deque[QueueItem] = deque()
         self._unanswered_sizes: deque[int] = deque()
         """The memory, in bytes, of the request that is being answered and of the queued ones."""
         self._task: asyncio.Task[None] | None = None
@@ -115,8 +117,9 @@ class Http1Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._refused:
             self._socket.count_received(len(data))
-            # A large body waits until the memory has been measured. Otherwise one iteration of
-            # the event loop could read megabytes from every socket.
+            # If the memory budget is about to measure all connections, pause a large body until
+            # then. Otherwise one iteration of the event loop could read megabytes from every
+            # socket.
             must_wait = self._is_body_admitted and self.context.memory.is_measurement_due
             self._input.feed(data, must_wait)
 
@@ -195,8 +198,9 @@ class Http1Connection(asyncio.Protocol):
     def eof_received(self) -> bool | None:
         if self._stream is not None:
             self._stream.fail()
-        # A client may half-close and wait for its responses, but most have disconnected. So a
-        # streamed response stops at once, and others get a time limit.
+        # EOF usually means that the client has disconnected, but it may have closed only its
+        # sending side and still wait for responses. So stop a streamed response at once, and give
+        # other responses a limited time.
         self._draining = True
         # Returning False closes the connection. TLS always closes, because it can't half-close.
         if self._is_streaming or not self.open_streams or self.remote.is_tls:
@@ -248,8 +252,8 @@ class Http1Connection(asyncio.Protocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._field_count += 1
-        self.context.memory.grew(FIELD_BYTES)
-        self._count_field(len(name) + len(value) + 4)
+        self.context.memory.record_growth(FIELD_BYTES)
+        self._count_field(len(name) + len(value) + 4)  # 4 for ": " and CRLF
         self._fields.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
 
     def on_headers_complete(self) -> None:
@@ -388,13 +392,13 @@ class Http1Connection(asyncio.Protocol):
         self._queue.append((item, keep_alive))
         self._unanswered_sizes.append(self._request_bytes())
         if self._task is None:
-            self._task = self.context.loop.create_task(self._work())
+            self._task = self.context.loop.create_task(self._answer_queued())
 
     def _start_idle_timer(self) -> None:
         seconds = self.context.limits.http_idle_seconds
         self._idle_timer = self.context.loop.call_later(seconds, self.transport.close)
 
-    async def _work(self) -> None:
+    async def _answer_queued(self) -> None:
         try:
             while self._queue:
                 item, keep_alive = self._queue.popleft()

@@ -22,7 +22,7 @@ class MeteredSocket:
 
     def count_received(self, size: int) -> None:
         self._traffic_bytes += size
-        self._remote.grew(size)
+        self._remote.record_growth(size)
 
     def write(self, data: bytes, *, is_streaming: bool) -> None:
         """Write `data` to the socket, and count it in the memory budget. `is_streaming` says
@@ -35,7 +35,7 @@ class MeteredSocket:
         self._transport.write(data)
         account = self._remote.streams if is_streaming else self._remote.responses
         account.add_unsent(len(data))
-        self._remote.grew(len(data))
+        self._remote.record_growth(len(data))
 
     def usage(self, request_bytes: int, *, is_receiving: bool) -> Usage:
         """Return the connection's memory usage: its unsent output, and the `request_bytes` that the

@@ -1,11 +1,14 @@
-"""Treats a WebSocket as a streamed HTTP request: the received messages are the body of a POST, and
-every line of the response is sent as a text message.
+"""Serves a WebSocket with the ordinary HTTP handler, such as the JSON gateway.
 
-The sans-I/O protocol object of `websockets` handles the frames. It must parse the handshake itself,
-so it gets the request head again. Invariants: unread input is limited by a window; nothing is sent
-while the socket is full; the handler is cancelled when the client disconnects. Used only on the
-event loop.
-"""
+The handler gets a POST request whose body is the received messages. Each line of the handler's
+response is sent as one text message. The handler is cancelled when the client disconnects.
+
+The `websockets` library parses and builds the frames, without doing I/O. The library must also
+parse the handshake itself, so `Http1Connection` passes it the request line and headers as bytes
+(`head`).
+
+To limit memory, reading pauses while the handler has too much unread input, and both reading and
+sending pause while the socket is full. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -120,7 +123,8 @@ class WebSocketConnection(asyncio.Protocol):
         self._protocol = _BearerProtocol(max_size=context.limits.http_body_bytes_max)
         self._protocol.receive_data(head)
         self._task: asyncio.Task[None] | None = None
-        # There is no event if this stricter parser rejects the head; the connection then closes.
+        # `websockets` is stricter than the HTTP/1.1 parser. If it rejects `head`, there is no
+        # event, and the connection closes.
         for handshake in self._protocol.events_received():
             assert isinstance(handshake, Request)
             answer = self._protocol.accept(handshake)

@@ -3,10 +3,15 @@
 `RequestReader` handles the frames of requests, and `ControlFrames` all other frames. `StreamTable`
 tracks the open streams, and `FrameWriter` sends the output.
 
-Frames are handled in order, a limited number at a time, so that other connections can run. No input
-is parsed while its answers pile up unsent. The socket isn't read while complete frames are
-buffered. A client's protocol error is answered with RST_STREAM or GOAWAY and never raises an
-exception. Used only on the event loop."""
+Frames are handled in order. The connection stops parsing them, and stops reading its socket, in two
+cases:
+
+- It has parsed `SLICE_BYTES` of input, or the time for this loop iteration is used up. It then lets
+  other connections run, and continues in its next *turn* (turns.py).
+- It is *congested*: the socket is full, and too much further output has accumulated.
+
+A client's protocol error is answered with RST_STREAM or GOAWAY; no exception reaches the event
+loop. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -36,8 +41,9 @@ from kvserver.transport.sockets import undelivered_bytes
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
 COUNTED_DATA_BYTES: Final = 256
-"""Only this much of each DATA frame counts towards `SLICE_BYTES`, so that large requests that
-arrive together are parsed in one turn and proposed together. The time limit still applies."""
+"""A connection pauses after it has parsed `SLICE_BYTES` of input, but each DATA frame counts as at
+most this many bytes of payload. So large requests that arrive together are parsed together, and can
+be proposed as one batch."""
 STREAMS_CANCELLED_PER_TURN: Final = 128
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
@@ -111,7 +117,7 @@ class Http2Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.bytes_received += len(data)
-        self._memory.grew(len(data))
+        self._memory.record_growth(len(data))
         self._keepalive.on_read()
         if self._buffer:
             data = self._buffer[self._parsed_offset :] + data
@@ -195,7 +201,7 @@ class Http2Connection(asyncio.Protocol):
         self._is_parsing = False
         opened = len(self.table.streams) - open_before
         if opened > 0:
-            self._memory.grew(opened * STREAM_BYTES)
+            self._memory.record_growth(opened * STREAM_BYTES)
         if writer.closing:
             self._buffer = b""
             self._parsed_offset = 0
@@ -263,39 +269,39 @@ class Http2Connection(asyncio.Protocol):
         if writer.transport is None:
             return Usage(0)  # the connection is lost, and its calls are being cancelled
         heads = {stream.head for stream in self.table.streams.values()}
-        requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
-        requests += len(self._buffer)
+        request_bytes = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
+        request_bytes += len(self._buffer)
         if block is not None:
-            requests += block.held_bytes
-        requests += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
-        requests += STREAM_TABLES_FACTOR * getsizeof(self.table.streams)
+            request_bytes += block.held_bytes
+        request_bytes += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
+        request_bytes += STREAM_TABLES_FACTOR * getsizeof(self.table.streams)
         largest_response = 0
         largest_stream = 0
-        streamed = 0
-        shared: list[tuple[int, int]] = []
+        stream_bytes = 0
+        shared_messages: list[tuple[int, int]] = []
         for stream in self.table.streams.values():
-            requests += STREAM_BYTES + stream.request_bytes()
+            request_bytes += STREAM_BYTES + stream.request_bytes()
             if stream.is_streaming:
-                streamed += stream.queued_bytes
+                stream_bytes += stream.queued_bytes
                 largest_stream = max(largest_stream, stream.queued_bytes)
             else:
                 largest_response = max(largest_response, stream.queued_bytes)
             if stream.queued_bytes and isinstance(stream, StreamingCall):
-                shared += stream.uncopied_messages()
-        responses = writer.unsent_bytes - streamed
-        buffered = writer.pending_bytes + writer.transport.get_write_buffer_size()
+                shared_messages += stream.uncopied_messages()
+        response_bytes = writer.unsent_bytes - stream_bytes
+        buffered_bytes = writer.pending_bytes + writer.transport.get_write_buffer_size()
         if writer.is_streaming:
-            streamed += buffered
+            stream_bytes += buffered_bytes
         else:
-            responses += buffered
+            response_bytes += buffered_bytes
         return Usage(
-            requests,
-            responses,
-            streamed,
+            request_bytes,
+            response_bytes,
+            stream_bytes,
             largest_response,
             largest_stream,
             self.table.is_receiving,
-            shared,
+            shared_messages,
         )
 
     def transferred_bytes(self) -> int:

@@ -13,6 +13,8 @@ from kvserver.transport.limits import TransportLimits
 
 
 class ContinuedBlock:
+    """A header block that is still arriving. `flags` are the flags of its HEADERS frame."""
+
     def __init__(self, stream_id: int, flags: int, limits: TransportLimits) -> None:
         self.stream_id = stream_id
         self.flags = flags
@@ -33,7 +35,8 @@ class ContinuedBlock:
         return len(self._plain) + len(self._string)
 
     def feed(self, fragment: bytes) -> None:
-        """Decode the header block's fragment from the next frame. Raises ConnectionFault."""
+        """Decode the part of the header block that the next frame contains. Raises
+        `ConnectionFault` if the block is malformed or too long."""
         data = self._partial_integer + fragment
         position = 0
         try:
@@ -54,7 +57,8 @@ class ContinuedBlock:
             raise ConnectionFault(ENHANCE_YOUR_CALM, "header block too long")
 
     def finish(self) -> bytes:
-        """Return the whole header block without Huffman coding. Raises ConnectionFault."""
+        """Return the whole header block without Huffman coding. Raises `ConnectionFault` if the
+        block ends in the middle of a field."""
         if self._partial_integer or self._strings_left:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block")
         return bytes(self._plain)

@@ -1,4 +1,4 @@
-"""Handles the frames that aren't part of a request (RFC 9113 §6)."""
+"""Handles the HTTP/2 frames that aren't part of a request, such as PING (RFC 9113 §6)."""
 
 from __future__ import annotations
 
@@ -82,9 +82,11 @@ class ControlFrames:
             raise ConnectionFault(
                 FRAME_SIZE_ERROR, "SETTINGS payload must be a multiple of 6 bytes"
             )
-        # The frame's cost grows with the number of streams, because it may change all windows.
+        # SETTINGS may change the window of every stream. So for the flood limit, it counts as one
+        # more frame per 100 open streams.
         self._table.count_control_frame(1 + len(self._table.streams) // 100)
-        # The peer uses the new window after the acknowledgement, so send that first.
+        # Acknowledge first: a larger window may release queued DATA, and the client expects that
+        # DATA only after the acknowledgement.
         self._writer.emit(frames.SETTINGS_ACK)
         for key, value in dict(frames.parse_settings(payload)).items():
             self._apply_setting(key, value)

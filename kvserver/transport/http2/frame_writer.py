@@ -1,13 +1,19 @@
 """Sends the frames of an HTTP/2 connection, observing flow control.
 
-Frames are collected and sent with one `transport.write`, or by a thread if they are large. DATA
-that exceeds the peer's windows or the socket's buffer waits in its stream's queue. `SendOrder`
-chooses among the queues.
+Output passes through up to three stages:
 
-Invariants: `send_window` is the connection's remaining window and is never exceeded; a stream is in
-`_sendable` exactly while it has queued output and an open window, so blocked streams cost nothing;
-no frame of a stream follows its trailers. Used only on the event loop.
-"""
+1. *Queued*: DATA waits in its stream's queue while a flow-control window is used up or the socket
+   is full. `SendOrder` chooses which stream sends next.
+2. *Pending*: the `emit` methods collect the frames that are ready to be sent.
+3. *Flushed*: all pending frames go to the socket in one write. A thread may do a large write.
+
+Invariants:
+
+- DATA never exceeds `send_window`, the connection's remaining flow-control window.
+- A stream is in `_sendable` exactly while it has queued output and an open window.
+- No frame of a stream follows its trailers.
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -29,7 +35,9 @@ from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads
 _RESPONSE: Final = hpack_encoder.GRPC_RESPONSE
 _TRAILERS: Final = hpack_encoder.GRPC_OK_TRAILERS
 
-# A reply is built with one pack call on each side of the body, not frame by frame.
+# A small unary response is three frames: HEADERS, DATA and the trailers. For speed, one struct
+# packs everything before the body, and another everything after it. The `_START` constants are the
+# first 5 bytes of a frame header: length, type and flags.
 _REPLY_HEAD: Final = Struct(f">5sL{len(_RESPONSE)}sHBHLBL")
 _REPLY_TAIL: Final = Struct(f">5sL{len(_TRAILERS)}s")
 _HEADERS_START: Final = frames.frame(frames.HEADERS, frames.END_HEADERS, 0, _RESPONSE)[:5]
@@ -55,7 +63,7 @@ class FrameWriter:
         self.on_writable = on_writable
         self._outbox = outbox
         self._remote = remote
-        self._grew = remote.grew
+        self._record_growth = remote.record_growth
         self.limits = limits
         self.transport: asyncio.Transport | None = transport
         """The socket's transport; None once the connection is lost."""
@@ -83,8 +91,9 @@ class FrameWriter:
         self._sendable = SendOrder()
         self._output_at_pause = 0
         self.is_streaming = True
-        """Whether the DATA that was dequeued last belonged to a streaming response. This decides
-        which share of the memory budget is charged for the socket's buffer."""
+        """Whether the most recently dequeued DATA belonged to a streaming response. If so, the
+        memory budget counts the socket's buffer as stream output, and otherwise as unary
+        responses."""
 
     # Frames out
 
@@ -178,7 +187,7 @@ class FrameWriter:
         self.bytes_sent += len(data)
         if self.transport is not None and not self.closing:
             self.transport.write(data)
-            self._grew(len(data))
+            self._record_growth(len(data))
 
     def _send_in_thread(self) -> bool:
         """Hand the pending output to a thread that writes it to the socket. Return False if that
@@ -213,12 +222,13 @@ class FrameWriter:
             transport.close()
             return
         if rest:
-            returned = rest[1:]
-            size = sum(map(len, returned))
-            self._out[:0] = returned
+            later_parts = rest[1:]
+            size = sum(map(len, later_parts))
+            self._out[:0] = later_parts
             self.pending_bytes += size
             self.bytes_sent -= size
-            # The transport calls `resume_writing` as soon as the socket has taken this part.
+            # Give only the first part to the transport. With a buffer limit of 0, the transport
+            # calls `resume_writing` as soon as the socket has accepted that part.
             transport.set_write_buffer_limits(high=0)
             transport.write(rest[0])
             transport.set_write_buffer_limits(high=self.limits.socket_high_water_bytes)
@@ -238,7 +248,7 @@ class FrameWriter:
         self.unsent_bytes += size
         account = self._remote.streams if stream.is_streaming else self._remote.responses
         account.add_unsent(size)
-        self._grew(size)
+        self._record_growth(size)
         self.window_opened(stream)
 
     def discard_queue(self, stream: Http2Stream) -> None:

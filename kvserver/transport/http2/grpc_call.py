@@ -18,6 +18,8 @@ from kvserver.transport.remote import Remote
 
 
 class GrpcCall(Http2Stream):
+    """A gRPC call on an HTTP/2 stream, with its deadline, cancellation and final status."""
+
     deadline: float | None = None
     """The deadline in monotonic time, if there is one."""
     on_cancel: Callable[[], object] | None = None
@@ -49,7 +51,7 @@ class GrpcCall(Http2Stream):
     def _decompress(self, data: bytes) -> bytes:
         """Decompress a received message. Raises `RpcError` if it is invalid or too large."""
         body = decompress(data, self.head.encoding, self.method.request_bytes_max)
-        self.context.memory.grew(len(body))
+        self.context.memory.record_growth(len(body))
         return body
 
     def drained(self) -> None:
@@ -63,7 +65,7 @@ class GrpcCall(Http2Stream):
         self._deadline_slot = wheel.add(now + expiry_seconds(self.method, seconds), self)
 
     def fail(self, code: int, message: str) -> None:
-        """Ends the call with this status. Nothing happens if it has already ended."""
+        """End the call with this status. Nothing happens if it has already ended."""
         if self.done:
             return
         self._mark_done(code)

@@ -1,13 +1,15 @@
 """Decodes request header blocks (HPACK, RFC 7541), and caches the results.
 
-HPACK's indexes shift with each insertion, so this module gives each table entry a permanent number:
-1-61 in the static table, 62 + n for the n-th entry ever inserted into the dynamic table. Two caches
-hold the resulting `RequestHead`:
+A gRPC client sends almost the same headers with every call, so the decoded headers (a
+`RequestHead`) are cached. But a block refers to table entries by index, and the indexes shift with
+each insertion. So this module gives each entry a permanent *number*: 1 to 61 in the static table,
+and from 62 upwards in the order of insertion into the dynamic table.
 
-- by the tuple of a block's entry numbers and literals, valid for the whole connection;
-- by a block's bytes, valid until the dynamic table changes.
+There are two caches:
 
-`grpc-timeout` is left out of the tuple, because it differs in every call."""
+- `_blocks` is keyed by a block's bytes. It is valid until the dynamic table changes.
+- `_heads` is keyed by a block's entry numbers and literal fields, and stays valid. A literal
+  `grpc-timeout` is left out of the key, because it differs in every call."""
 
 from __future__ import annotations
 
@@ -105,14 +107,15 @@ class HeaderDecoder:
         "_entries",
         "_first_live",
         "_first_stored",
-        "_grew",
         "_heads",
+        "_record_growth",
         "_sizes",
     )
 
-    def __init__(self, build: HeadBuilder, grew: Callable[[int], None]) -> None:
-        """`grew` is called with the size in bytes of everything that is decoded or cached."""
-        self._grew = grew
+    def __init__(self, build: HeadBuilder, record_growth: Callable[[int], None]) -> None:
+        """`build` turns decoded fields into a `RequestHead`. `record_growth` reports to the memory
+        budget the size in bytes of everything that is decoded or cached."""
+        self._record_growth = record_growth
         self._build = build
         self._entries: list[Field] = []
         """The HPACK dynamic table, preceded by evicted entries that haven't been freed yet."""
@@ -154,7 +157,8 @@ class HeaderDecoder:
             self._heads = dict([self._heads.popitem()])
 
     def decode(self, block: bytes) -> Decoded:
-        """Decode a header block into (headers, timeout in seconds). Raises ConnectionFault."""
+        """Decode a header block into (headers, timeout in seconds or None). Raises
+        `ConnectionFault` if the block isn't valid HPACK."""
         known = self._blocks.get(block)
         if known is not None:
             return known
@@ -181,7 +185,7 @@ class HeaderDecoder:
             if len(self._blocks) >= BLOCKS_MAX:
                 self._blocks.clear()
             self._blocks[block] = decoded
-            self._grew(len(block) + ENTRY_BYTES)
+            self._record_growth(len(block) + ENTRY_BYTES)
         return decoded
 
     def _parse_fields(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
@@ -303,7 +307,7 @@ class HeaderDecoder:
         else:  # calls that differ only in their timeout share a head
             head, _ = self._resolve(tuple(numbers_without_timeout), remember)
         decoded: Decoded = (head, timeout)
-        self._grew(head.memory_bytes + ENTRY_BYTES)
+        self._record_growth(head.memory_bytes + ENTRY_BYTES)
         if remember:
             if len(self._heads) >= HEADS_MAX:
                 self._heads.clear()

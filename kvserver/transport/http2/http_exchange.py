@@ -35,7 +35,7 @@ class HttpExchange(Http2Stream):
         super().__init__(stream_id, head, table.writer.initial_window)
         self.table = table
         self.context = table.context
-        self.context.memory.grew(head.memory_bytes)
+        self.context.memory.record_growth(head.memory_bytes)
         self._body = bytearray()
         self._drained = asyncio.Event()
         pseudo = {name: value.decode("latin-1") for name, value in self.head.fields}

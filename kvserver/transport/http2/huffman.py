@@ -1,8 +1,8 @@
 """Decodes the Huffman strings of HPACK (RFC 7541 §5.2), one byte per step.
 
-The `hpack` library decodes four bits per step. This module combines two steps and caches them by
-state and byte (at most 256 x 256 entries), which halves the time to decode a `grpc-timeout`.
-"""
+The `hpack` library's state machine decodes four bits per step. This module runs two such steps for
+a byte, and caches the result by decoder state and byte (at most 256 x 256 entries). The cache
+halves the time to decode a `grpc-timeout` header."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _steps: Final[list[list[Step | None]]] = [[] for _ in range(256)]
 """Cached results of decoding one byte, by decoder state and byte. Rows are filled on demand."""
 
 
-def _compose(state: int, byte: int) -> Step:
+def _decode_byte(state: int, byte: int) -> Step:
     emitted = b""
     flags = 0
     for nibble in (byte >> 4, byte & 0xF):
@@ -42,14 +42,15 @@ def _compose(state: int, byte: int) -> Step:
 
 
 def decode(data: bytes) -> bytes:
-    """Decode a whole Huffman-coded string. Raises `HuffmanError`."""
+    """Decode a whole Huffman-coded string. Raises `HuffmanError` if it is invalid."""
     decoded, _ = decode_part(data, state=0, is_last=True)
     return decoded
 
 
 def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
     """Decode one part of a Huffman-coded string. Return the decoded bytes and the `state` to pass
-    with the next part. For the first part, `state` is 0. Raises `HuffmanError`."""
+    with the next part. For the first part, `state` is 0. Raises `HuffmanError` for an invalid code,
+    or for invalid padding in the last part."""
     complete = True
     parts = []
     for byte in data:
@@ -58,7 +59,7 @@ def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
             row += [None] * 256
         step = row[byte]
         if step is None:
-            step = _compose(state, byte)
+            step = _decode_byte(state, byte)
             row[byte] = step
         state, emitted, complete = step
         if state < 0:

@@ -1,9 +1,12 @@
-"""Limits the pings of clients, and sends pings to clients that are silent.
+"""Limits how often HTTP/2 clients may ping, and pings clients that are silent.
 
-A client gets a strike for a ping that follows its last one within the minimum interval, or within
-two hours if no stream is open. The third strike ends the connection. Sending HEADERS or DATA resets
-the strikes, because clients use pings to measure bandwidth (spec/wire-api.md §3.3).
-"""
+The limit follows gRPC's rules (spec/wire-api.md §3.3):
+
+- A ping that comes too soon after the previous ping is a *strike*. The minimum interval is
+  configurable; while no stream is open, it is two hours by default.
+- The third strike ends the connection.
+- The strikes are reset when the server sends HEADERS or DATA, because clients ping after a response
+  to measure the bandwidth."""
 
 from __future__ import annotations
 
@@ -29,7 +32,8 @@ class PingPolicy:
         self._strikes = 0
 
     def too_many(self, now: float, output_seen: bool, has_streams: bool) -> bool:
-        """Record a ping from the client, and return whether the client pings too often."""
+        """Record a ping from the client, and return whether the client pings too often.
+        `output_seen` is whether the server has sent HEADERS or DATA since the previous ping."""
         last = self._last
         self._last = now
         if output_seen:

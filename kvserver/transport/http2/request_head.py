@@ -1,8 +1,12 @@
 """Parses and validates the headers of an HTTP/2 request (RFC 9113 §8.2-§8.3).
 
-The result is an immutable `RequestHead`, which all requests with the same headers share. It
-describes one of four cases: a call of a known gRPC method, a plain HTTP request, a request that
-gets an error response, or a malformed request whose stream is reset."""
+The result is an immutable `RequestHead`, which requests with the same headers share. Its `kind` is
+one of:
+
+- "grpc": a call of a known gRPC method.
+- "http": a plain HTTP request.
+- "refused": a request that gets an error response. `refusal` is that response's header block.
+- "malformed": a request that violates HTTP/2. Its stream is reset."""
 
 from __future__ import annotations
 

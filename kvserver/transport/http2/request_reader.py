@@ -1,9 +1,10 @@
-"""Reads the frames of requests (HEADERS, CONTINUATION, DATA), and opens their streams.
+"""Reads the frames of HTTP/2 requests (HEADERS, CONTINUATION, DATA), and opens their streams.
 
-Invariants: every byte of DATA reduces the connection's window, which is restored when half of it is
-used, or sooner on a slow link; a request's head is checked before its handler runs. Used only on
-the event loop.
-"""
+A request's headers, its *head*, are validated before its handler runs.
+
+Every byte of DATA reduces the connection's flow-control window. The reader restores the window with
+a WINDOW_UPDATE when half of it is used, or sooner if the data arrives slowly. Used only on the
+event loop."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ class RequestReader:
     def __init__(
         self, table: StreamTable, heads: HeadFactory, on_first_request: Callable[[], None]
     ) -> None:
-        self.decoder = HeaderDecoder(heads, table.remote.grew)
+        self.decoder = HeaderDecoder(heads, table.remote.record_growth)
         self.continued_block: ContinuedBlock | None = None
         self._table = table
         self._writer = table.writer
@@ -132,6 +133,7 @@ class RequestReader:
             self._deliver(stream, b"", True)
 
     def _on_other_request(self, stream_id: int, head: RequestHead, ended: bool) -> None:
+        """Handle a request that is malformed, refused, or plain HTTP instead of gRPC."""
         if head.kind == "malformed":
             self._table.count_control_frame()
             self._table.reject(stream_id, PROTOCOL_ERROR, ended)
@@ -184,6 +186,7 @@ class RequestReader:
         )
 
     def _on_stray_data(self, stream_id: int, ended: bool) -> None:
+        """Handle DATA for a stream that isn't open."""
         if stream_id in self._table.half_open:
             if ended:
                 del self._table.half_open[stream_id]

@@ -1,8 +1,10 @@
-"""Tracks the open streams of one connection and their buffered input, and ends them.
+"""Tracks the open streams of one HTTP/2 connection.
 
-Invariants: `streams` contains exactly the streams on which a frame may still be sent; stream IDs
-only grow. Used only on the event loop.
-"""
+The table also reserves memory for large requests, manages the flow-control windows for the streams'
+input, and sends the frames that end a stream.
+
+`streams` contains exactly the streams on which the server may still send a frame. Used only on the
+event loop."""
 
 from __future__ import annotations
 

@@ -1,8 +1,14 @@
 """A streaming gRPC call, whose handler runs as one asyncio task.
 
-The client may be at most one flow-control window ahead of what the handler has read. Sending never
-blocks: output that the client can't accept yet is queued. The handler must keep that queue short,
-using `writable`, `on_writable` or `drain`, and must ask `admit` before it sends a large message."""
+The handler receives messages with `async for`. The client may be at most one flow-control window
+ahead of what the handler has read.
+
+Sending never blocks: output that the client can't accept yet is queued. To limit that queue's
+memory, the handler must follow two rules:
+
+- Stop sending while `writable` is false. To learn when to continue, await `drain` or set
+  `on_writable`.
+- Send a large message only if `admit` returns True."""
 
 from __future__ import annotations
 
@@ -96,7 +102,7 @@ class StreamingCall(GrpcCall):
         self._on_messages_read(1, size)
         body = self._decompress(received.data) if isinstance(received, Compressed) else received
         self._handled_bytes = len(body)
-        self.context.memory.grew(HANDLED_COPIES * len(body))
+        self.context.memory.record_growth(HANDLED_COPIES * len(body))
         self.method.counters.received(1, len(body))
         return body
 
@@ -202,7 +208,7 @@ class StreamingCall(GrpcCall):
         return False
 
     def send(self, body: bytes) -> None:
-        """Sends one message, or queues it. Nothing happens once the stream has ended."""
+        """Send one message, or queue it. Nothing happens once the stream has ended."""
         if self.done:
             return
         self.method.counters.sent(1, len(body))

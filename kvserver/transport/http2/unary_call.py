@@ -1,4 +1,13 @@
-"""A unary gRPC call. Its handler returns the response, calls `reply` later, or runs as a task."""
+"""A unary gRPC call: one request message and one response message.
+
+The handler can respond in three ways:
+
+- It returns the encoded response.
+- It returns None, and calls `reply` or `fail` later.
+- It is a coroutine function, which runs as a task and returns the encoded response.
+
+A large request may have to wait for memory twice (memory_budget.py): before the client may send all
+of it, and before the handler runs."""
 
 from __future__ import annotations
 
@@ -163,7 +172,7 @@ class UnaryCall(GrpcCall):
         """Report to the memory budget that the parsed request takes `size` bytes in addition to the
         encoded request. The bytes are counted until the call ends."""
         self._parsed_bytes = size
-        self.context.memory.grew(size)
+        self.context.memory.record_growth(size)
 
     def request_bytes(self) -> int:
         size = len(self.request) + len(self._body or b"") + self._parsed_bytes
@@ -183,11 +192,13 @@ class UnaryCall(GrpcCall):
 
 
 def reply_or_join(call: object, parts: list[bytes]) -> bytes | None:
-    """Send the response that consists of the byte strings `parts`, and return None.
+    """Send a response that consists of several byte strings, without joining them if possible.
 
-    If the call is in-process or there is only one part, return the concatenated response instead;
-    the caller must send it. The first and last part must be whole protobuf fields. The other parts
-    may only contain items of a repeated field."""
+    Returns None if the response was sent. If there is only one part, or `call` isn't a `UnaryCall`,
+    returns the joined response instead, and the caller must send it.
+
+    The first and last of `parts` must be whole protobuf fields, and the parts between them may only
+    contain items of a repeated field. The report of a slow call leaves those middle parts out."""
     if len(parts) == 1 or not isinstance(call, UnaryCall):
         return b"".join(parts)
     call.reply(parts[0], parts[1:])
