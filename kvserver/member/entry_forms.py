@@ -1,8 +1,12 @@
 """Adapts proposed operations so that the oldest etcd release in the cluster can apply them
 (spec/raft-wire.md W2, W6).
 
-An old member crashes permanently on an unknown operation, and its data diverges if it ignores a
-field. So every proposal except a write of keys or leases passes through `EntryForms`."""
+Every member applies every log entry. An old etcd member crashes at each start if an entry has an
+unknown operation, and its data diverges if it ignores an unknown field. So `EntryForms` either
+converts an operation to a form that all members know, or refuses it. For example, if a member runs
+etcd 3.4, the cluster version is set with a request of the old v2 API.
+
+Writes of keys and leases need no conversion, and bypass this module."""
 
 from __future__ import annotations
 
@@ -95,9 +99,11 @@ class EntryForms:
             raise errors.TooManyLearners
 
     def _oldest_running_version(self) -> Version:
-        """Return the oldest etcd version that any member currently runs. It can be newer than the
-        cluster version, which matters because etcd 3.7 fails on v2 requests. The caller must first
+        """Return the oldest etcd version that any member currently runs. The caller must first
         refresh the reported versions in `servers`.
+
+        The cluster version isn't precise enough, because all members may run newer releases. It
+        could lead to v2 requests, on which etcd 3.7 fails.
 
         An unreachable member is assumed to run the cluster version. If there is no cluster version
         yet, unreachable members are ignored."""

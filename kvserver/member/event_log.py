@@ -1,7 +1,10 @@
 """Logs the changes of a cluster's state: leaders, members, alarms, versions and access.
 
-Messages and fields are etcd's where it has them, so that searches of its log keep working. Raft and
-the state machines do no I/O, so `EventLog` compares their state with what it saw last."""
+Raft and the state machines do no I/O, so they can't log these changes themselves. `EventLog` keeps
+a copy of their previous state, and logs the differences.
+
+If etcd logs the same event, its message and fields are used, so that existing log searches keep
+working."""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ ACCESS_CHANGES = {
     ),
     Kind.AUTH_ROLE_ADD: ("created a role", {"role_name": "name"}),
     Kind.AUTH_ROLE_DELETE: ("deleted a role", {"role_name": "role"}),
-    # etcd calls the role a user here.
+    # For this operation, etcd logs the role as "user" and `user_name`.
     Kind.AUTH_ROLE_GRANT_PERMISSION: (
         "granted/updated a permission to a user",
         {"user_name": "name", "role_name": "name"},
@@ -64,8 +67,8 @@ class EventLog:
     def __init__(self, log: Logger, cluster_id: int, member_id: int, state: StateMachines) -> None:
         self._log = log
         self._state = state
-        self._local = f"{member_id:x}"
-        self._ids = {"cluster_id": f"{cluster_id:x}", "local_member_id": self._local}
+        self._local_id = f"{member_id:x}"
+        self._ids = {"cluster_id": f"{cluster_id:x}", "local_member_id": self._local_id}
         self._raft = SoftState(0, Role.FOLLOWER)
         self._members: dict[int, Member] = {}
         self._alarms: set[tuple[int, int]] = set()
@@ -74,28 +77,29 @@ class EventLog:
         self._is_auth_enabled = False
         self.state_changed(is_history=True)
 
-    def raft_changed(self, now: SoftState, term: int) -> None:
+    def raft_changed(self, current: SoftState, term: int) -> None:
         """Log a new role of this member, and a new or lost leader."""
         before = self._raft
-        self._raft = now
-        if now.role is not before.role:
-            message = f"{self._local} became {now.role.value} at term {term}"
-            self._log.info(message, local_member_id=self._local)
-        if now.leader == before.leader:
+        self._raft = current
+        if current.role is not before.role:
+            message = f"{self._local_id} became {current.role.value} at term {term}"
+            self._log.info(message, local_member_id=self._local_id)
+        if current.leader == before.leader:
             return
         old = f"{before.leader:x}"
-        new = f"{now.leader:x}"
-        node = f"raft.node: {self._local}"
+        new = f"{current.leader:x}"
+        node = f"raft.node: {self._local_id}"
         if not before.leader:
             self._log.info(f"{node} elected leader {new} at term {term}", leader_id=new)
-        elif not now.leader:
+        elif not current.leader:
             self._log.info(f"{node} lost leader {old} at term {term}", old_leader_id=old)
         else:
             message = f"{node} changed leader from {old} to {new} at term {term}"
             self._log.info(message, old_leader_id=old, leader_id=new)
 
     def applied(self, kind: Kind, request: Any, user: str, *, is_history: bool) -> None:
-        """Log the effect of an operation that has succeeded. `user` is its author, if known."""
+        """Log the effect of an operation that has succeeded. `user` is its author, if known.
+        Nothing is logged for an old entry that is replayed (`is_history`)."""
         if kind not in ACCESS_CHANGES:
             self.state_changed(is_history=is_history, user=user)
         elif not is_history:
@@ -149,29 +153,29 @@ class EventLog:
                     removed_remote_peer_is_learner=member.is_learner,
                 )
 
-    def _compare_member(self, log: Logger, before: Member | None, now: Member) -> None:
-        hex_id = f"{now.id:x}"
+    def _compare_member(self, log: Logger, before: Member | None, current: Member) -> None:
+        hex_id = f"{current.id:x}"
         if before is None:
             log.info(
                 "added member",
                 **self._ids,
                 added_peer_id=hex_id,
-                added_peer_peer_urls=now.peer_urls,
-                added_peer_is_learner=now.is_learner,
+                added_peer_peer_urls=current.peer_urls,
+                added_peer_is_learner=current.is_learner,
             )
-        elif before.is_learner and not now.is_learner:
+        elif before.is_learner and not current.is_learner:
             log.info("promote member", **self._ids, promoted_member_id=hex_id)
-        elif before.peer_urls != now.peer_urls:
+        elif before.peer_urls != current.peer_urls:
             log.info(
                 "updated member",
                 **self._ids,
                 updated_remote_peer_id=hex_id,
-                updated_remote_peer_urls=now.peer_urls,
-                updated_remote_peer_is_learner=now.is_learner,
+                updated_remote_peer_urls=current.peer_urls,
+                updated_remote_peer_is_learner=current.is_learner,
             )
-        elif before != now:
+        elif before != current:
             log.info(
-                "member published its addresses", member_id=hex_id, client_urls=now.client_urls
+                "member published its addresses", member_id=hex_id, client_urls=current.client_urls
             )
 
     def _compare_alarms(self, log: Logger) -> None:

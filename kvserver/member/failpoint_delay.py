@@ -1,4 +1,8 @@
-"""Delays one part of a member's loop while a failpoint sleeps; the event loop doesn't block."""
+"""Lets a failpoint sleep without blocking the event loop.
+
+A failpoint is a named place where a test can inject a fault, such as a sleep. In etcd, the sleep
+stops only one goroutine. To get the same effect, the member postpones only the affected work, such
+as applying the next entry."""
 
 from __future__ import annotations
 

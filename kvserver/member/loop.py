@@ -301,8 +301,8 @@ class MemberLoop:
         self._events.state_changed(is_history=is_history)
         self._membership_tracker.update()
         if self._unsynced_hard_state is not None:
-            # The commit index has to reach the disk now. A member that restarts without it would
-            # wait for the vote of a removed member.
+            # The commit index has to reach the disk now. Otherwise the member wouldn't apply this
+            # conf change after a restart, and could wait for the vote of a removed member.
             self._storage.append(self._unsynced_hard_state, [], self.wake)
             self._unsynced_hard_state = None
         self.wake()

@@ -1,9 +1,11 @@
-"""Password hashing in threads: bcrypt releases the GIL, so it doesn't delay the event loop.
+"""Hashes and verifies passwords in threads, so that bcrypt doesn't block the event loop.
 
-Logins wait for a thread in turns: first among client addresses, then among the connections of an
-address. So a client with many logins delays each other client by only one login. The number of
-waiting logins is limited only by the connections' memory (spec/auth.md §1). Used only on the event
-loop."""
+If all threads are busy, logins wait in `LoginQueue`. It serves the client addresses round-robin,
+and likewise the connections of each address. So a client that sends many logins can't starve other
+clients. The queue has no length limit; only the connections' memory limits bound it (spec/auth.md
+§1).
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -63,6 +65,7 @@ class LoginQueue:
                 self._remove(host, connection, turn)
 
     def _grant(self) -> None:
+        """Give each free thread to the next waiting login, in round-robin order."""
         while self._free_threads and self._waiting:
             host, connections = next(iter(self._waiting.items()))
             connection, turns = next(iter(connections.items()))

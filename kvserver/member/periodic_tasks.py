@@ -1,6 +1,7 @@
 """Periodic tasks of a member: raft ticks, lease expiry, auto-compaction, purging files.
 
-A task only proposes a raft entry or schedules work, so it never blocks the event loop for long."""
+A task only proposes a raft entry or schedules work, so it never blocks the event loop for long.
+`LagProbe` measures the event loop's lag: how much later than planned a timer fires."""
 
 from __future__ import annotations
 
@@ -140,7 +141,8 @@ class PeriodicTasks:
         self._handles[task] = self._loop.call_later(seconds, run)
 
     def _tick(self) -> None:
-        # Stop the member if a read has found damage. The error has so far failed only that read.
+        # Stop the member if a read has found damage. The read itself only returned an error to its
+        # client.
         self._storage.backend.raise_damage()
         self._ticker.tick(self._clock.monotonic())
         self._log.summarize_if_due()

@@ -1,10 +1,16 @@
-"""Passes this member's proposals to raft or to the leader (spec/kv.md E2, E5, E6).
+"""Tracks each write (a "proposal") until it is applied or fails (spec/kv.md E2, E5, E6).
 
-New proposals are batched. A batch waits while there is no leader, during a WAL write, and during a
-leadership transfer. No proposal is retried, because it could be applied twice (spec/cluster.md §4).
+A proposal is in one of three collections of `ProposalQueue`:
 
-To answer its client, a committed entry is matched to its proposal. The leader matches by log index
-and term. A follower matches by the entry's data, which contains the request ID."""
+- `new`: not yet passed to raft. Proposals wait here while there is no leader, and on a leader also
+  during a WAL write or a leadership transfer. They leave as one batch.
+- `appended`: added to the log by this member, as the leader. When the entry is committed, its index
+  and term identify the proposal, and thus the client that waits.
+- `forwarded`: sent to the leader. The index is unknown, so the entry's data, which contains the
+  request ID, identifies the proposal.
+
+Once raft has accepted a proposal, it is never retried, because it could be applied twice
+(spec/cluster.md §4)."""
 
 from __future__ import annotations
 
@@ -130,7 +136,8 @@ class ProposalQueue:
         identity: Identity = NOBODY,
     ) -> None:
         """Propose a command to raft on behalf of the user `identity`. `waiter` gets the result once
-        the command is applied. Raises `RequestError` if the command can't be proposed.
+        the command is applied. Raises `RequestError` if the command is too large, if a member's
+        release doesn't support it, or if this member is overloaded or stopping.
 
         This is a hot path, so it creates no future, task or closure."""
         if self.refusal is not None:
@@ -189,8 +196,8 @@ class ProposalQueue:
         """Pass the new proposals to raft. A leader appends them to its log if `may_append` is true.
         A follower forwards them to the leader.
 
-        The member's role is read directly from raft, because an outdated role could give clients
-        the results of other requests."""
+        The member's role is read directly from raft, because `Leadership` can be outdated. A former
+        leader would record wrong log indexes, and give clients the results of other requests."""
         if self._node.is_leader:
             if may_append:
                 proposals = self.new

@@ -1,15 +1,15 @@
-"""Linearizable reads of one member (spec/kv.md E2).
+"""Delays each linearizable read until this member has applied all earlier writes (spec/kv.md E2).
 
-Reads that arrive together share a "round": one raft ReadIndex request. A quorum confirms the round
-with a log index, and the reads run once this member has applied that index. A cluster's only voter
-needs no confirmation, so it starts no round if it has applied its commit index.
+Reads that arrive together share a "round":
 
-A ReadIndex request carries an ID, its "context". Each retry of a round gets a new context, because
-a leader of etcd before 3.7 can't tell two attempts with the same context apart. A late heartbeat
-response to the first attempt would confirm the second attempt, and all reads queued before it. If
-that leader had been replaced meanwhile, these reads would return stale data.
+1. The member sends one raft ReadIndex request. The request's ID is called its "context".
+2. The leader checks with a quorum that it still leads, and returns its commit index (the "read
+   index"). The round is now "confirmed".
+3. The reads run once this member has applied that index.
 
-A response to any attempt confirms the round, so reads finish on a slow network, too."""
+An unanswered request is repeated. A response to any attempt confirms the round, so reads finish on
+a slow network, too. The only voter of a cluster needs no round if it has applied its commit
+index."""
 
 from __future__ import annotations
 
@@ -77,7 +77,8 @@ class ReadIndexQueue:
         return None
 
     async def readable(self) -> None:
-        """Wait until this member may serve a linearizable read. Raises `RequestError`."""
+        """Wait until this member may serve a linearizable read. Raises `RequestError` if the wait
+        times out, the leader changes or the member stops."""
         if not self._node.is_read_index_applied():
             future = self._loop.create_future()
             self._add(_future_reader(future))
@@ -85,7 +86,8 @@ class ReadIndexQueue:
 
     async def caught_up(self) -> None:
         """Wait until this member has applied every raft entry whose effects a client might have
-        seen, without asking a quorum. Raises `RequestError`."""
+        seen, without asking a quorum. Raises `RequestError` if the wait times out or the member
+        stops."""
         index = self._node.observable_commit_index
         if index > self._node.applied_index:
             future = self._loop.create_future()
@@ -124,6 +126,11 @@ class ReadIndexQueue:
                 self._request(read_round, now)
 
     def _request(self, read_round: ReadRound, now: float) -> None:
+        """Send a ReadIndex request for `read_round`, with a new context even for a retry.
+
+        Before 3.7, an etcd leader can't distinguish two attempts with the same context. It could
+        count a late heartbeat response for the second attempt, and confirm reads although it has
+        been replaced. These reads would return stale data."""
         context = self._request_ids.next().to_bytes(8, "big")
         read_round.contexts.append(context)
         read_round.requested_at = now
@@ -162,19 +169,19 @@ class ReadIndexQueue:
     def expire(self, now: float) -> None:
         """Fail the reads that have waited longer than the request timeout (spec/kv.md E3)."""
         before = now - self._timeout_seconds
-        ended = 0
+        timeouts = 0
         if self.waiting and self._waiting_since < before:
             waiting = self.waiting
             self.waiting = []
-            ended += 1
+            timeouts += 1
             for reader in waiting:
                 reader(errors.Timeout())
         expired = [read_round for read_round in self.rounds if read_round.started_at < before]
         if expired:
             self._finish(expired, errors.Timeout())
-            ended += len(expired)
-        if ended:
-            self._counters.slow_read_indexes += ended
+            timeouts += len(expired)
+        if timeouts:
+            self._counters.slow_read_indexes += timeouts
             self._log.warn(
                 "timed out waiting for read index response (local node might have slow network)",
                 timeout=self._timeout_seconds,
@@ -203,6 +210,7 @@ def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:
 
 
 def _call_reader(call: Any, answer: Callable[[], bytes | None]) -> Reader:
+    """Return a `Reader` that responds to `call` with `answer()` or with the error."""
     # Cancelling the call empties this list, which frees the request. No memory limit counts the
     # request of a cancelled call, so clients that retry could otherwise fill the memory.
     waiting = [(call, answer)]

@@ -1,12 +1,14 @@
-"""Runs reads that are too long for one callback, such as large ranges and hashes, in steps.
+"""Runs long reads, such as large ranges and hashes, in steps that don't block the event loop.
 
 Writes are applied between the steps; MVCC keeps the result consistent.
 
-The size of a response isn't known in advance. So a read that has collected more than a few records
-reserves twice as much in the memory budget, and does so again whenever it outgrows that. If there
-is no room, it frees its records and waits for the larger reservation. Then it starts again.
-A waiting read holds no memory, so reads can't deadlock.
-"""
+A response must fit into the memory budget that all clients share, but its size isn't known in
+advance. So a read reserves memory as it grows:
+
+1. A small read reserves nothing.
+2. When the collected records outgrow the reservation, the read reserves twice their size.
+3. If the budget has no room, the read frees its records, waits for the reservation, and starts
+   again. A waiting read holds no memory, so reads can't deadlock."""
 
 from __future__ import annotations
 
@@ -153,19 +155,20 @@ class SlicedReads:
         if not isinstance(cursor, range_cursor.Cursor) or cursor.answer.held_bytes <= SMALL_BYTES:
             return False
         size = cursor.answer.size_bytes() if is_complete else cursor.answer.held_bytes
-        before = read.reserved_bytes
-        if size <= max(SMALL_BYTES, before):
+        previous_bytes = read.reserved_bytes
+        if size <= max(SMALL_BYTES, previous_bytes):
             return False
         size = max(size, cursor.answer.held_bytes)
         if not is_complete:
-            # Reserve twice the size, but don't let the doubling alone make the read a large one.
+            # Reserve twice the size, but stay within ORDINARY_BYTES while the records fit into
+            # that. Above it, the budget treats the read as "large".
             size = 2 * size if size > ORDINARY_BYTES else min(2 * size, ORDINARY_BYTES)
         read.reserved_bytes = size
         copies = call.response_copies
         account = call.remote.responses
-        # A read that has just turned out to be large must not overtake the large ones that wait.
-        has_become_large = before <= ORDINARY_BYTES < size
-        must_queue = before == 0 or has_become_large
+        # A read that has just turned out to be large must not overtake other large reads that wait.
+        has_become_large = previous_bytes <= ORDINARY_BYTES < size
+        must_queue = previous_bytes == 0 or has_become_large
         has_turn = not must_queue or account.has_turn(size)
         account.release(read)
         if has_turn and account.fits(size, copies):

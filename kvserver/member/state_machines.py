@@ -39,7 +39,8 @@ class StateMachines(NamedTuple):
         the lease's own list, so it is only valid until the next raft entry is applied."""
         keys = self.lessor.keys(lease_id)
         index = self.store.index
-        # An unfinished long deletion may have deleted keys that the lease still lists.
+        # A deletion of very many keys is finished in the background. Until then, the lease may
+        # still list deleted keys.
         deletions = [deletion for deletion in index.deletions if lease_id not in deletion.leases]
         # Remove those keys from the lease. `deletion.leases` records that this was done, so that
         # later requests needn't repeat it.

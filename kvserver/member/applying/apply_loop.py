@@ -1,17 +1,18 @@
 """Applies committed raft entries in log order (spec/kv.md §4).
 
-Each entry is applied, answered and sent to watchers before the next entry. After a short time
-slice, the event loop runs other work.
+For each entry, the member changes its state, responds to the client and notifies the watchers.
+After a few milliseconds (a time slice), it lets the event loop run other work. Three kinds of work
+don't fit into one slice:
 
-Three kinds of work don't fit into a time slice. A deletion of very many keys (a "long deletion") is
-finished in the background (storage/mvcc/long_delete.py). A large response is built in steps after
-its entry is applied. The compares of a large transaction take several slices, during which nothing
-else is applied.
+- A deletion of very many keys (a "long deletion") is finished in the background
+  (storage/mvcc/long_delete.py).
+- A large response is built in steps after its entry is applied.
+- The compares of a large transaction take several slices. Nothing else is applied meanwhile.
 
-A member that restarts, joins, repairs itself or was cut off replays entries that the other members
-applied long ago. These are the entries up to `RawNode.history_index`. They change the replicated
-state like any entry. But they raise no alarm, they aren't logged, and their auth tokens get no new
-TTL."""
+A member that restarts, joins, repairs itself or was disconnected "replays" entries that the other
+members applied long ago: those up to `RawNode.history_index`. A replayed entry changes the
+replicated state like any other entry. But it raises no alarm and isn't logged, and a replayed login
+doesn't restart the TTL of its auth token."""
 
 from __future__ import annotations
 
@@ -61,8 +62,8 @@ class Boundary(Enum):
 
     CONF_CHANGE = auto()
     TERM_START = auto()
-    """The first raft entry of a new leader. Once it is applied, so are all entries that earlier
-    leaders committed."""
+    """The first raft entry of a new leader. It follows all entries that earlier leaders
+    committed."""
 
 
 class _PausedTxn(NamedTuple):
@@ -94,8 +95,8 @@ class ApplyLoop:
         self.applied_term = 0
         self.delay = FailpointDelay(BEFORE_APPLY_FAILPOINT, runtime)
         self.replayed_token_ttl_start = -math.inf
-        """The time from which the TTL of an auth token counts if its login is replayed. It is the
-        last time that this member wrote entries to its WAL while it was up to date."""
+        """When a login is replayed, the TTL of its auth token starts at this time instead of now.
+        The value is the time of this member's last WAL write as an up-to-date member."""
         self._node = node
         self._paused_txn: _PausedTxn | None = None
         self._awaits_flush = False
@@ -150,11 +151,12 @@ class ApplyLoop:
         if self._paused_txn is not None and not self._paused_txn.choice.step():
             return None
         if self._store.copied_bytes > COPIED_BYTES_MAX and may_wait:
-            # A small entry can copy large values (puts with `ignore_value`). The limits on the log
-            # don't count these copies, so they could fill the memory without this wait.
+            # Wait for a flush, so that copied values don't fill the memory. A put with
+            # `ignore_value` copies the key's value, but the log's limits count only its small
+            # entry.
             if not self._awaits_flush:
                 self._awaits_flush = True
-                self._storage.when_durable(self._flushed)
+                self._storage.when_durable(self._resume_after_flush)
             return None
         queue = self.queue
         times = self._times
@@ -200,7 +202,7 @@ class ApplyLoop:
             self._quota.handle_write_over_quota(is_leader=self._node.is_leader)
         return boundary
 
-    def _flushed(self) -> None:
+    def _resume_after_flush(self) -> None:
         self._awaits_flush = False
         self._store.copied_bytes = 0
         self._wakeup.request()

@@ -1,5 +1,8 @@
 """Measures how long committed entries take to apply, for the metrics and to log slow entries
-(spec/observability.md §2.1, §6)."""
+(spec/observability.md §2.1, §6).
+
+Timing a short command (a put or a simple transaction) would cost more than applying it. So several
+short commands of the same kind are timed together, as a "batch"."""
 
 from __future__ import annotations
 
@@ -12,8 +15,7 @@ from kvserver.member.proposals import Proposal
 from kvserver.member.runtime import Runtime
 
 BATCH_SIZE: Final = 8
-"""The number of short commands (puts and simple transactions) that are timed together. Timing each
-command would cost more than applying it."""
+"""The maximum number of short commands that are timed together."""
 
 
 class ApplyTimes:
@@ -72,7 +74,8 @@ class ApplyTimes:
         is_success = error is None or isinstance(error, errors.Compacted)
         self._request_times.apply(operation, is_success).observe(took_seconds)
         if proposal is not None:
-            # As in etcd, a request has failed only if it wasn't applied.
+            # As in etcd, this metric counts every applied request as a success, even if the client
+            # gets an error.
             self._request_times.request(operation, True).observe(now - proposal.started_at)
         if took_seconds > self._warning_seconds:
             self._warn_of_slow_apply(kind, request, took_seconds)

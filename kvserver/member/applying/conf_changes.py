@@ -1,5 +1,8 @@
-"""Applies committed configuration changes to raft and to the member list (spec/raft-wire.md §4).
-Each change is first validated against the member list."""
+"""Applies committed conf changes to raft and to the member list (spec/raft-wire.md §4).
+
+A conf change is a log entry that adds, promotes, updates or removes a member. Even a committed
+change can be invalid, for example if it removes an unknown member. Such a change is refused and has
+no effect."""
 
 from __future__ import annotations
 
@@ -55,8 +58,10 @@ def is_readable_conf_change(entry: Entry) -> bool:
 
 
 def change_membership(change: ConfChange, index: int, membership: Membership) -> None:
-    """Apply a conf change to the membership. Raises `RequestError` and changes nothing if it is
-    invalid."""
+    """Apply `change`, which comes from the log entry at `index`, to the member list.
+
+    Raises `RequestError` and changes nothing if the change is invalid. Raises `FatalError` if its
+    context is unreadable or describes a different member."""
     kind = int(change.type)
     if kind == REMOVE:
         member = Member(change.node_id)

@@ -1,4 +1,7 @@
-"""Replaces this member's database and state machines by the leader's (spec/cluster.md §5)."""
+"""Installs a snapshot from the leader (spec/cluster.md §5).
+
+If a member needs log entries that the leader no longer has, the leader sends its whole database.
+The member replaces its own database with that copy, and reloads its state machines from it."""
 
 from __future__ import annotations
 
@@ -49,9 +52,9 @@ class SnapshotInstaller:
         Job(self._queue, partial(_discard_some, store.index, store.leases)).wake()
         self._sliced_reads.store_generation += 1
         self._compactions.drop()
-        interrupted = self._state.restore(self._storage.backend, index)
-        if interrupted is not None:
-            self._compactions.add(interrupted)
+        interrupted_compaction = self._state.restore(self._storage.backend, index)
+        if interrupted_compaction is not None:
+            self._compactions.add(interrupted_compaction)
         done()
 
 

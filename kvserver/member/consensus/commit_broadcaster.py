@@ -1,12 +1,17 @@
 """Briefly delays the leader's announcement of a new commit index, so that the index can be sent
 together with the next entries.
 
-Raft normally announces each commit in an append message without entries. With sequential writes,
-these are half of all appends. So a commit within 2 ms of the previous one is announced up to 2 ms
-late. There is no delay for a follower whose client waits for the commit. There is none during a
-conf change either, because a removed member may get no further message.
+Raft normally announces each commit in an append message without entries. If a client writes one key
+after another, half of all append messages are such announcements. To save them, the leader delays
+an announcement by up to 2 ms. This is safe, because raft tolerates even lost messages.
 
-For raft, a delayed append is the same as a lost one. Used only on the event loop."""
+A commit is announced without delay:
+
+- if the previous commit was more than 2 ms ago;
+- to a follower whose client waits for the commit;
+- during a conf change, because a removed member may get no further message.
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ class CommitBroadcaster:
         self._wakeup = wakeup
         self._committed = node.committed
         self._committed_at = 0.0
-        self._held: deque[tuple[int, float]] = deque()
+        self._delayed_commits: deque[tuple[int, float]] = deque()
         """Commit indexes that a follower may not have received, each with the time of the
         commit."""
         self._awaited_indexes: dict[int, int] = {}
@@ -65,7 +70,7 @@ class CommitBroadcaster:
         if is_quiet or node.has_pending_conf_change:
             node.broadcast_commit()
             return
-        self._held.append((committed, now))
+        self._delayed_commits.append((committed, now))
         if self._timer is None:
             self._timer = self._loop.call_later(COMMIT_DELAY_SECONDS, self._send_delayed)
 
@@ -77,8 +82,10 @@ class CommitBroadcaster:
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
         """Record that clients of the follower `member` wait for the entries that are in the log
-        now. Send that follower the current commit index, and don't delay later commit indexes until
-        these entries are committed."""
+        now. Until these entries are committed, the follower gets each commit index without delay,
+        starting with the current index.
+
+        With `supports_early_commit`, the follower also gets `early_commit_hints`."""
         node = self._node
         if not node.is_leader:
             return
@@ -92,34 +99,34 @@ class CommitBroadcaster:
         """Send the delayed commit indexes that haven't been sent with entries in the meantime."""
         self._timer = None
         node = self._node
-        held = self._held
+        delayed_commits = self._delayed_commits
         now = self._loop.time()
         if not node.is_leader:
-            held.clear()
+            delayed_commits.clear()
             return
         overdue_index = 0
-        while held:
-            index, committed_at = held[0]
+        while delayed_commits:
+            index, committed_at = delayed_commits[0]
             if committed_at > now - _OVERDUE_SECONDS:
                 break
             overdue_index = index
-            held.popleft()
+            delayed_commits.popleft()
         known_index = node.min_known_commit()
         if known_index < overdue_index:
             node.broadcast_commit(if_below=overdue_index)
             self._wakeup.request()
             known_index = node.min_known_commit()
         # Set the timer for the oldest commit index that a follower still lacks.
-        while held:
-            index, committed_at = held[0]
+        while delayed_commits:
+            index, committed_at = delayed_commits[0]
             if index > known_index:
                 due_at = committed_at + COMMIT_DELAY_SECONDS
                 self._timer = self._loop.call_later(due_at - now, self._send_delayed)
                 break
-            held.popleft()
+            delayed_commits.popleft()
 
     def stop(self) -> None:
-        self._held.clear()
+        self._delayed_commits.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

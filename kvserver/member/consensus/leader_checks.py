@@ -1,5 +1,8 @@
-"""Detects problems of the leader: late heartbeats, a stalled disk, and a loss of the leader that
-makes writes time out."""
+"""Detects problems of the leader.
+
+- `HeartbeatTimer` logs heartbeats that this leader sends too late.
+- `SlowDiskTransfer` gives the leadership to another member if this leader's disk has stalled.
+- `TimeoutErrors` reports whether a write timed out because the leader failed or was unreachable."""
 
 from __future__ import annotations
 
@@ -78,9 +81,9 @@ class SlowDiskTransfer:
     def _transfer(self) -> None:
         node = self._node
         progress = node.status().progress
-        others = [voter for voter in node.conf_state.voters if voter != node.id]
-        if others:
-            target = max(others, key=lambda voter: progress[voter].match)
+        other_voters = [voter for voter in node.conf_state.voters if voter != node.id]
+        if other_voters:
+            target = max(other_voters, key=lambda voter: progress[voter].match)
             self._log.warn(
                 "transferring the leadership because the disk has stalled",
                 target_member_id=format_id(target),

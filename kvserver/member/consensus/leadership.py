@@ -1,4 +1,7 @@
-"""Tracks which member leads, and whether this member can rely on its own leadership."""
+"""Tracks which member is the leader, and updates leases and waiting requests when that changes.
+
+A leader whose process was paused may have been replaced without noticing. `is_active_leader`
+detects this risk, and `confirm_leadership` asks a quorum whether this member still leads."""
 
 from __future__ import annotations
 
@@ -77,13 +80,15 @@ class Leadership:
         self._wake_waiters()
 
     def note_term_started(self, term: int) -> None:
-        """Start the lease deadlines if this member is the leader. Called when the first entry of
-        `term` has been applied. Deadlines that started earlier could be wrong, because grants and
-        checkpoints of earlier leaders may still be unapplied (spec/lease.md P1).
+        """Start the lease timers if this member is the leader of `term`.
 
-        The first entry of a term is empty, but so is a rejected conf change. This method can
-        therefore be called again in the same term. It then does nothing, because restarting the
-        deadlines would extend leases that are being revoked."""
+        Called when the first entry of `term` has been applied. The timers must not start earlier,
+        because lease grants and checkpoints from earlier terms may still be unapplied
+        (spec/lease.md P1).
+
+        A second call in the same term does nothing, because restarting the timers would extend
+        leases that are being revoked. Such a call follows a conf change that raft has rejected: its
+        entry is empty, like the first entry of a term."""
         is_current_term = term == self._node.term
         if self.is_leader and is_current_term and term > self._started_term:
             self._started_term = term
@@ -137,7 +142,7 @@ class Leadership:
 
     async def confirm_leadership(self) -> None:
         """Check with a quorum whether this member still leads, so that `is_leader` is up to date.
-        Raises `RequestError`."""
+        Raises `RequestError` if the check fails, for example because no quorum responds in time."""
         pauses = self._pauses
         pauses.note_running(self._runtime.clock.monotonic(), is_leader=True)
         term_before = self._node.term

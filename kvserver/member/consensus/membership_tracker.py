@@ -47,7 +47,8 @@ class MembershipTracker:
         self.updates += 1
         self._leadership.is_learner = self._node.id in self._node.conf_state.learners
         if self._membership.get(self._node.id) and not self._node.is_repairing:
-            # The member has applied its own addition, so the list from joining is no longer needed.
+            # This member has applied the entry that added it. Drop the temporary member list that
+            # it received when it joined.
             self._membership.joined_members = ()
         self._network.reconcile()
         self._on_change()
@@ -64,11 +65,12 @@ class MembershipTracker:
             self.update()
 
     def adopt(self, listed: Iterable[Member], applied_index: int) -> None:
-        """Adopt the member list of a peer that has applied the same conf changes.
+        """Correct the local member list to match `listed`, the list of a peer that has applied the
+        same conf changes. `applied_index` is this member's applied index.
 
-        The log doesn't say whether etcd accepted a new learner, because that depends on etcd's
-        flags. This member may have decided differently, and would otherwise keep a wrong list
-        permanently (spec/raft-wire.md §4)."""
+        The lists can differ in a cluster with etcd members. etcd accepts or refuses a new learner
+        depending on its flags, and the log doesn't record the result. This member has to guess the
+        result, and may have guessed wrongly (spec/raft-wire.md §4)."""
         for kind, member_id in self._membership.confirm(listed):
             self._runtime.log.warn(
                 "corrected the local member list to match the cluster's", member_id=f"{member_id:x}"

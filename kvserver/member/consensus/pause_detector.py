@@ -1,8 +1,11 @@
 """Notices that a member's process was paused, for example by swapping or a frozen virtual machine.
 
-Raft counts ticks, so a leader that wakes up doesn't know that the others may have replaced it.
-If it renewed a lease, the new leader wouldn't know, and would revoke the lease too early. So it
-renews no leases until a quorum has confirmed it again (spec/lease.md K7)."""
+Raft measures time in ticks, and a paused process doesn't tick. So a paused leader doesn't notice
+that the other members may have elected a new leader. If the old leader then renewed a lease, the
+new leader would miss the renewal and revoke the lease too early.
+
+After a pause, a leader therefore renews no leases until a quorum has confirmed its leadership
+(spec/lease.md K7)."""
 
 from __future__ import annotations
 

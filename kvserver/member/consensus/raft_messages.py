@@ -1,9 +1,11 @@
-"""Queues for incoming and outgoing raft messages.
+"""Queues raft messages that can't be processed or sent yet.
 
-Received messages wait for the next iteration of the member's loop. Outgoing votes and
-acknowledgements wait, in order, until the state that they confirm is on disk. Otherwise a member
-that crashes could vote twice in one term, or lose an entry that the leader has counted for a commit
-(spec/raft.md §2). A received snapshot waits in the same queue to be installed."""
+- A received message waits for the next iteration of the member's loop.
+- A proposal from another member is "held" while there is no leader to accept it.
+- A received snapshot waits to be installed until the WAL has recorded it.
+- An outgoing vote or acknowledgement waits until the state that it confirms is on disk. Otherwise a
+  member that crashes could vote twice in one term, or lose an entry that the leader has counted for
+  a commit (spec/raft.md §2)."""
 
 from __future__ import annotations
 
@@ -130,8 +132,8 @@ class RaftMessageQueue:
         `peer_proposals` instead. `is_leader` says whether this member was the leader when its loop
         last ran.
 
-        `drops_appends` is set while the disk is behind, because the leader's entries would
-        otherwise fill the memory. The leader sends dropped appends again, as if they were lost."""
+        With `drops_appends`, the leader's append messages are discarded; the leader sends them
+        again later. This keeps entries from filling the memory while the disk is too slow."""
         inbox = self._inbox
         received = inbox.received
         inbox.received = []
@@ -195,8 +197,7 @@ class RaftMessageQueue:
             self._wakeup.request()
 
     def expire(self, before: float) -> None:
-        """Drop the proposals of other members that have waited for a leader since before the time
-        `before`."""
+        """Drop the held proposals of other members that arrived earlier than the time `before`."""
         while self._held:
             arrived_at, _ = self._held[0]
             if arrived_at >= before:
@@ -225,9 +226,10 @@ class RaftMessageQueue:
         return step.after_persist > self._persisted_number
 
     def persisted(self, number: int, *, is_leader: bool) -> Sequence[Snapshot]:
-        """Send the raft messages that were waiting for a WAL write, now that every `Ready` up to
-        the sequence number `number` is on disk. Return the received snapshots that can now be
-        installed."""
+        """Handle a finished WAL write: every `Ready` up to the sequence number `number` is on disk.
+
+        Send the raft messages that waited for this write. Return the received snapshots that can
+        now be installed."""
         self._persisted_number = number
         if is_leader and not self._node.is_alone:
             early_commit_hints = self._commits.early_commit_hints()

@@ -50,14 +50,15 @@ class Ticker:
         """Advance raft and the timeouts by one heartbeat interval."""
         self._expire_requests(now)
         if self._ready_delay.is_active:
-            return
+            return  # the failpoint `raftBeforeSave` stalls raft
         self._pauses.note_running(now, is_leader=self._node.leader == self._node.id)
         self._heartbeats.tick(now)
         self._tick_raft()
         self.campaign_if_alone()
         self._slow_disk.tick(now)
         if self._node.is_leader:
-            # Retry the proposals that were held during a leadership transfer, in case it failed.
+            # Retry the proposals that were held during a leadership transfer, because the transfer
+            # may have failed.
             self._messages.retry_held_proposals()
         if self._leadership.leader:
             self._reads.retry_rounds(now)

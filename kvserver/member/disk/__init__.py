@@ -3,7 +3,10 @@
 `storage.py` appends and flushes, `log_retention.py` discards old entries, and `defragmenter.py`
 rewrites the database. A failed sync is never retried.
 
-A database from the leader is complete before raft gets its snapshot message. It replaces the old
-database once the WAL has recorded the snapshot. If the member crashes between these two steps,
-its next start replaces the database.
+A snapshot from the leader is installed in three steps:
+
+1. The leader's database is received completely. Only then does raft get the snapshot message.
+2. The snapshot is recorded in the WAL.
+3. The received database replaces the old database. If the member crashes after step 2, it does
+   this at its next start.
 """

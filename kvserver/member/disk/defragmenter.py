@@ -48,8 +48,10 @@ class Defragmenter:
         """The callbacks of the requests that arrived too late for the running copy."""
 
     def run(self, done: Done) -> None:
-        """Defragment, then call `done`. If a defragmentation is already copying, a second one
-        follows it, because the running copy may contain records that the caller has compacted."""
+        """Defragment the database, then call `done`.
+
+        If a defragmentation is already copying, another defragmentation follows it. The first copy
+        isn't enough, because it may contain records that have been compacted since it began."""
         self._next_callbacks.append(done)
         if not self.is_running:
             self._start()
@@ -71,14 +73,14 @@ class Defragmenter:
         return job
 
     def _step_done(self, job: Job) -> None:
-        outcome, close = self.backend.finish_defragment(job)
+        outcome, close_job = self.backend.finish_defragment(job)
         self._storage.resume_flushes()
         if not outcome.is_finished:
             total_bytes = max(self.backend.size_in_use_bytes, outcome.size_bytes_after, 1)
             self.copied_share = outcome.size_bytes_after / total_bytes
             self._storage.run_between_flushes(self._next_step, self._step_done)
             return
-        self._storage.close_replaced(close)
+        self._storage.close_replaced(close_job)
         self.is_running = False
         self.copied_share = 0.0
         took_seconds = self._runtime.clock.monotonic() - self._started_at

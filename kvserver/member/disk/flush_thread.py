@@ -1,13 +1,13 @@
 """The flush thread, which runs the backend's disk jobs one at a time.
 
-Jobs are immutable values or own what they contain (`storage.backend.api.Job`); results come back to
-the event loop in the order of the jobs. An error of a job is fatal for the member: the loop gets
-the error once, and later jobs are not run.
+A job (`storage.backend.api.Job`) is, for example, a flush or a step of a defragmentation. Results
+return to the event loop in the order of the jobs. If a job fails, the member stops, and later jobs
+don't run.
 
 py-lmdb releases the GIL around every call. While the event loop is busy, the thread gets the GIL
-back only after Python's switch interval, so a flush of 10 000 records would take seconds. The
-thread therefore asks the loop to pause for each short series (slice) of LMDB calls. A record then
-takes 0.3 us, and the loop decides when each pause begins.
+back only after Python's switch interval, so a flush of 10 000 records would take seconds. To avoid
+this, the thread makes its LMDB calls in small groups ("slices"), and asks the loop to pause during
+each slice. Writing a record then takes 0.3 us. The two threads take turns like this:
 
     flush thread                         event loop
     with loop_pause: -- call_soon_threadsafe -->  ... its other callbacks ...

@@ -1,7 +1,7 @@
 """The interfaces through which `MemberStorage` uses a member's files and disk threads.
 
-`Log` and `LogThread` are protocols so that the test simulator can replace them. Compiled code
-accepts no substitute for a concrete compiled class."""
+`Log` and `LogThread` are protocols so that the test simulator can replace them. With concrete
+classes, the type checks that mypyc adds would reject the simulator's fakes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
 """Decides how much of the raft log a member keeps, in memory and on disk (spec/storage.md §3).
 
-When the database durably holds enough new entries, a raft snapshot records its position. Older WAL
-segments may then be deleted, and the log in memory is cut to what a slow follower may need."""
+A member no longer needs an entry once its changes are flushed to the database. After enough such
+entries, the member:
+
+1. saves a raft snapshot, which holds the flushed index and the member list, but no keys;
+2. allows the WAL segments before that index to be deleted;
+3. compacts the log in memory, but keeps the latest entries for slow followers."""
 
 from __future__ import annotations
 
@@ -74,28 +78,30 @@ class LogRetention:
         self._logged_bytes = 0
         self._snapshot_index = max(self._snapshot_index, index)
 
-    def snapshot_if_due(self, durable: int, conf_state: ConfState) -> None:
+    def snapshot_if_due(self, durable_index: int, conf_state: ConfState) -> None:
         """Take a raft snapshot if enough entries or bytes have been logged since the last snapshot.
 
-        The snapshot's index is `durable`, the index up to which the database is flushed.
-        `conf_state` is the configuration at that index."""
+        The snapshot is taken at `durable_index`, up to which the database is flushed. `conf_state`
+        is the configuration at that index."""
         if self._is_snapshot_under_way:
             return
         log = self._node.storage
         first = max(self._logged_index + 1, log.first_index)
-        if first <= durable:
-            self._logged_bytes += sum([len(entry.data) for entry in log.slice(first, durable)])
-            self._logged_index = durable
+        if first <= durable_index:
+            self._logged_bytes += sum(
+                [len(entry.data) for entry in log.slice(first, durable_index)]
+            )
+            self._logged_index = durable_index
         entries_max = self._config.snapshot_count
         bytes_max = max(entries_max, SNAPSHOT_ENTRIES) * self._bytes_per_entry
-        if durable - self._snapshot_index <= entries_max and self._logged_bytes <= bytes_max:
+        if durable_index - self._snapshot_index <= entries_max and self._logged_bytes <= bytes_max:
             return
         self._logged_bytes = 0
         self._is_snapshot_under_way = True
-        self._log.info("triggering snapshot", local_member_snapshot_index=durable)
+        self._log.info("triggering snapshot", local_member_snapshot_index=durable_index)
         began = self._clock.monotonic()
         snapshot = self._node.storage.create_snapshot(
-            durable, conf_state, encode_legacy_image(self._membership)
+            durable_index, conf_state, encode_legacy_image(self._membership)
         )
         self._stats.snapshot_marshalling.observe(self._clock.monotonic() - began)
         self._wal_thread.submit(
@@ -136,6 +142,7 @@ class LogRetention:
         room_bytes = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry
         affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
         room_bytes = max(room_bytes, min(database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
+        # Find the last entry to discard: go back until the kept entries reach either limit.
         last = index
         while last > max(index - kept_entries, log.offset):
             room_bytes -= len(log.entries[last - log.first_index].data)

@@ -1,8 +1,11 @@
 """Keeps page faults from blocking the event loop when the database is larger than memory.
 
-The event loop reads LMDB's memory map, so a page that isn't in memory blocks all clients. After a
-few such page faults, threads load the records that a range, hash or compaction will read next.
-py-lmdb releases the GIL meanwhile. This read-ahead ends after ten seconds without a page fault."""
+The event loop reads the database through LMDB's memory map. If a page isn't in memory (a major page
+fault), the loop waits for the disk, and so do all clients.
+
+A few such faults turn on read-ahead: threads load the records that a range, hash or compaction will
+read next, while the loop serves other requests. Read-ahead turns off after ten seconds without page
+faults."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Coordinates a member's disk writes: WAL appends, backend flushes and received snapshots.
 
-The WAL is the source of truth. Applied changes collect in the backend's buffer and are written to
-LMDB a tenth of a second later, together with the applied index. log_retention.py then discards the
-entries that LMDB has made unnecessary.
+The WAL is the source of truth. Applied changes collect in the backend's buffer. About every 100 ms,
+a "flush" writes them to LMDB, together with the applied index. The changes are then "durable": a
+restart no longer needs their log entries, so log_retention.py may discard these entries.
 
 Used only on the event loop."""
 
@@ -34,6 +34,8 @@ from kvserver.storage.backend.api import BackendSnapshot, Job
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
+SLOW_SYNC_SECONDS: Final = 1.0
+"""A WAL write that takes longer is logged as a warning."""
 
 
 class _FlushThreadState(Enum):
@@ -59,7 +61,7 @@ class MemberStorage:
         self.appends_under_way = 0
         self.retention = LogRetention(runtime, disk, node, membership, self.stats)
         self.is_installing = False
-        """Whether a database from the leader is about to replace this one."""
+        """Whether a database from the leader is about to replace the local database."""
         self._loop = runtime.loop
         self._clock = runtime.clock
         self._wakeup = runtime.wakeup
@@ -121,8 +123,10 @@ class MemberStorage:
             self._append_started = self._clock.monotonic()  # the next write, if any, starts now
             self._unwritten_bytes -= size
             self.stats.wal_fsync.observe(took_seconds)
-            if took_seconds > 1.0:
-                self._log.warn("slow fdatasync", took=took_seconds, expected_duration=1.0)
+            if took_seconds > SLOW_SYNC_SECONDS:
+                self._log.warn(
+                    "slow fdatasync", took=took_seconds, expected_duration=SLOW_SYNC_SECONDS
+                )
             done()
 
         batch = self._wal.encode(hard_state, entries, True)
@@ -144,6 +148,7 @@ class MemberStorage:
     # -- the backend
 
     def note_conf_state(self, conf_state: ConfState, index: int) -> None:
+        """Record raft's configuration as of the entry at `index`, for flushes and snapshots."""
         self._conf_state = conf_state
         self._conf_state_bytes = encode_conf_state(conf_state)
         self._conf_state_index = index
@@ -207,7 +212,8 @@ class MemberStorage:
         """Call `callback` once all changes applied so far have been flushed to disk.
 
         The flush starts a moment later, because the caller might be in the middle of applying a
-        raft entry. Flushing its changes without its index would apply it again after a crash."""
+        raft entry. An immediate flush would store the entry's changes without the new applied
+        index, and the entry would be applied twice after a crash."""
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
@@ -243,6 +249,7 @@ class MemberStorage:
         self._flush_thread.submit(make_job(), done)
 
     def resume_flushes(self) -> None:
+        """Allow flushes again after a job of `run_between_flushes`."""
         self._flush_state = _FlushThreadState.IDLE
         if self._is_flush_wanted:
             self.flush_now()

@@ -1,6 +1,6 @@
-"""Work that keeps the store healthy: compaction and corruption checks.
+"""Background work that keeps the store healthy.
 
-`scrubber.py` rereads all rows to find damage. `space_policy.py` decides when to defragment and when
-to clear the NOSPACE alarm. A compaction regularly waits for a flush, so that the WAL's syncs aren't
-delayed by one large commit.
-"""
+- Compaction: `auto_compaction.py` decides when, and `compaction_runner.py` removes the records.
+- Space: `space_policy.py` decides what to do; `auto_defrag.py` and `quota_alarm.py` do it.
+- Damage: `scrubber.py` rereads all rows, and `corruption.py` compares the members' hashes.
+- Leases: `lease_revoker.py` revokes expired leases."""

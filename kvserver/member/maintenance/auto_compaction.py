@@ -1,9 +1,9 @@
-"""Decides when to compact automatically, in periodic mode and in revision mode (spec/kv.md §10).
+"""Decides when to compact the history automatically (spec/kv.md §10).
 
-`due(now, revision, is_leader)` is called at least every `step_seconds` and returns the revision to
-compact to, or None. `done(now, revision)` is called when that compaction has succeeded, or the
-revision was compacted already.
-"""
+There is one class for each `--auto-compaction-mode`. Both have the same methods:
+
+- `due` returns the revision to compact to, or None. Call it at least every `step_seconds`.
+- `done` records that this revision is now compacted, even if a client has compacted it first."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ REVISION_MODE_STEP_SECONDS = 300.0
 
 
 class PeriodicCompactor:
-    """Decides when to compact the history that is older than `retention_seconds` (spec/kv.md
-    A3)."""
+    """Decides when to compact the history that is older than `retention_seconds` (spec/kv.md A3).
+
+    Revisions have no timestamps. So this class records the current revision every `step_seconds`,
+    and keeps these samples for the retention time. The oldest sample is the revision to compact
+    to."""
 
     def __init__(self, retention_seconds: float, now: float) -> None:
         interval = min(retention_seconds, HOUR_SECONDS)

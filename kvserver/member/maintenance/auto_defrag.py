@@ -1,4 +1,8 @@
-"""Schedules the defragmentations that space_policy.py recommends (`--auto-defrag`)."""
+"""Defragments a member's database automatically (`--auto-defrag`).
+
+A compaction frees pages inside the database file, but only a defragmentation shrinks the file.
+space_policy.py decides whether that is needed, and how urgently. This module chooses the time, and
+checks that the disk has room for a copy of the database."""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class AutoDefrag:
         self._storage = storage
         self._directory = directory
         self._mostly_free_since = math.inf
-        """The time since which most of the file has been free; infinite if it isn't."""
+        """When the file became mostly free pages; infinity if the file is mostly in use."""
         self._attempted_at = -math.inf
         self._failed_at = -math.inf
         self._defragmented_compact_revision = 0
@@ -75,8 +79,9 @@ class AutoDefrag:
         if remedy is Remedy.DEFRAGMENT_AFTER_COMPACTION:
             is_compacted = self._state.store.compact_revision > self._defragmented_compact_revision
             return is_compacted and now >= self._attempted_at + turn_seconds
-        # A compaction frees space on all members at once. They take turns in the order of their
-        # IDs, so that the copying doesn't slow down the disks of a whole quorum.
+        # A compaction frees space on all members at once. The members defragment in the order of
+        # their IDs, `turn_seconds` apart, so that the copying doesn't slow down the disks of a
+        # whole quorum.
         members = self._state.membership.members()
         earlier_members = [member for member in members if member.id < self._quota.member_id]
         due_at = self._mostly_free_since + (len(earlier_members) + 1) * turn_seconds
@@ -85,20 +90,22 @@ class AutoDefrag:
     def _check(self) -> bool:
         self._quota.clear_if_resolved()
         if self._is_due():
-            measured = self._scheduler.loop.run_in_executor(None, free_disk_bytes, self._directory)
-            measured.add_done_callback(self._begin)
+            disk_bytes = self._scheduler.loop.run_in_executor(
+                None, free_disk_bytes, self._directory
+            )
+            disk_bytes.add_done_callback(self._begin)
         else:
             self._checks.wake(self._limits.defrag_check_seconds)
         return False
 
     def _begin(self, disk_bytes: asyncio.Future[int]) -> None:
         backend = self._storage.backend
-        needed = backend.size_in_use_bytes + self._limits.defrag_reserve_bytes
+        needed_bytes = backend.size_in_use_bytes + self._limits.defrag_reserve_bytes
         if not self._is_due():
             self._checks.wake(self._limits.defrag_check_seconds)
-        elif disk_bytes.result() < needed:
+        elif disk_bytes.result() < needed_bytes:
             failure = "too little disk space for an automatic defragmentation"
-            self._log.warn(failure, **database_sizes(backend), needed_disk_bytes=needed)
+            self._log.warn(failure, **database_sizes(backend), needed_disk_bytes=needed_bytes)
             self._ended(failure)
         else:
             self._defragmented_compact_revision = self._state.store.compact_revision

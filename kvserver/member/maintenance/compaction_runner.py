@@ -1,6 +1,8 @@
 """Removes compacted records from the database in short steps (spec/kv.md §9).
 
-Between the steps, it pauses for `--compaction-sleep-interval`, or until its changes are flushed."""
+Applying a Compact request only makes the old revisions unreadable. Their records are removed here,
+in the background. To leave time for clients, the steps are spaced by `--compaction-sleep-interval`.
+After modifying many pages, the compaction also waits until these pages are flushed."""
 
 from __future__ import annotations
 
@@ -17,8 +19,8 @@ from kvserver.platform.scheduler import Job
 from kvserver.storage.mvcc.compaction import CompactionJob
 
 DIRTY_BYTES_PER_WRITTEN_BYTE = 4
-"""Lets compaction keep up with writes: for each byte that clients write, a compaction can modify
-this many more bytes of LMDB pages before it waits for a flush."""
+"""A compaction waits for a flush after it has modified `COMPACTION_FLUSH_BYTES` of LMDB pages. Each
+byte that clients write raises that limit by this many bytes, so that the compaction keeps up."""
 
 
 class CompactionStats:
@@ -94,9 +96,8 @@ class CompactionRunner:
         if is_finished:
             self._finish(now)
             return bool(self._compactions)
-        # Start one batch per `--compaction-sleep-interval`. After a slow step, still pause for half
-        # of the interval, and at least as long as the step took, so that other work gets half of
-        # the time or more.
+        # Start one batch per `--compaction-sleep-interval`. To leave time for other work, the pause
+        # is never shorter than half of the interval, or than the step itself.
         took = now - began
         interval = self._pause_seconds * compaction.last_step.batches
         next_at = now + max(interval - took, interval / 2, took)

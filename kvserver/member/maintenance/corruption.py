@@ -1,6 +1,7 @@
 """Finds corrupt members by comparing the members' KV hashes (spec/maintenance.md §9).
 
-`rpc/peers/corruption_checks.py` collects the hashes."""
+Members with the same compact revision must get the same hash for the same revision.
+`rpc/peers/corruption_checks.py` collects the hashes; this module only compares them."""
 
 from __future__ import annotations
 
@@ -36,7 +37,8 @@ def find_corrupt_member(
     member, or None.
 
     The leader hashes its store twice: `first` before it asks the other members, and `second` after
-    their responses and a linearizable read."""
+    their responses and a linearizable read. No healthy member can therefore have a higher revision
+    than `second`."""
     if (
         second.hash != first.hash
         and second.current_revision == first.current_revision
@@ -69,14 +71,18 @@ class CompactHashResult(NamedTuple):
 def compare_compact_hashes(
     leader: int, local: PeerHash, peers: Mapping[int, PeerHash | None]
 ) -> CompactHashResult:
-    """Compare the members' KV hashes of one compaction. An unreachable peer's hash is None."""
+    """Compare the KV hashes that the members computed during one compaction. `local` is the
+    leader's hash, and an unreachable peer's hash is None.
+
+    Members that disagree with the majority are corrupt. If the hashes differ and there is no
+    majority, the result names `UNKNOWN_MEMBER`."""
     members_by_hash: dict[int, list[int]] = {local.hash: [leader]}
-    compared = 0
+    compared_peers = 0
     for member_id, peer in peers.items():
         if peer is not None and peer.compact_revision == local.compact_revision:
             members_by_hash.setdefault(peer.hash, []).append(member_id)
-            compared += 1
-    is_complete = compared == len(peers)
+            compared_peers += 1
+    is_complete = compared_peers == len(peers)
     if len(members_by_hash) == 1:
         return CompactHashResult((), is_complete)
     quorum = (len(peers) + 1) // 2 + 1

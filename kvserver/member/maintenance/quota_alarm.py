@@ -1,10 +1,12 @@
 """Activates the NOSPACE alarm when a write doesn't fit the backend's quota (spec/kv.md L5), and
 clears it when there is room again.
 
-A member that replays old entries writes faster than it compacts. It has also missed the
-defragmentations of the other members. So its file can exceed the quota although the cluster's data
-fits. Such a member ignores the quota until it has caught up and, if necessary, has defragmented.
-The other members enforce the quota meanwhile."""
+A member that has fallen behind is an exception. While it applies the missed entries (a "replay"),
+its file grows faster than compactions free space. The file can then exceed the quota although the
+cluster's data fits, and an alarm would block all writes needlessly.
+
+So the member ignores the quota during a replay; the other members still enforce it. Afterwards, it
+"reclaims" space if necessary: it finishes its compactions and defragments."""
 
 from __future__ import annotations
 
@@ -50,9 +52,9 @@ class QuotaAlarm:
         self._has_write_over_quota = False
         self._largest_refused_bytes = 0
         self._owns_alarm = False
-        """Whether this member may clear its NOSPACE alarm. That is true if it has raised the alarm
-        itself, or has found it at startup or in a snapshot. Otherwise a client has activated the
-        alarm, and a client must clear it."""
+        """Whether this member may clear its NOSPACE alarm. True if the member has raised the alarm
+        itself, or after `adopt_active_alarm` has found the alarm active. Otherwise a client has
+        activated the alarm, and a client must clear it."""
 
     @property
     def _is_active(self) -> bool:

@@ -1,4 +1,6 @@
-"""Reads the whole database regularly, to find damage in data that no client reads."""
+"""Reads the whole database regularly, to find damage in data that no client reads.
+
+One pass over all rows, which verifies their checksums, is called a "scrub"."""
 
 from __future__ import annotations
 

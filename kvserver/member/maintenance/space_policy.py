@@ -1,4 +1,8 @@
-"""Decides from a database's sizes whether to defragment it, or to clear the NOSPACE alarm."""
+"""Decides from a database's sizes whether to defragment it, or to clear the NOSPACE alarm.
+
+The quota limits the size of the database file, including its free pages. So a defragmentation,
+which removes these pages, can make room for writes again. A "share" is a fraction of the quota: 0.8
+means 80%."""
 
 from __future__ import annotations
 
@@ -30,12 +34,14 @@ class Sizes(NamedTuple):
 
 
 class Remedy(Enum):
+    """The action that a member should take about the size of its database."""
+
     NONE = auto()
     CLEAR_ALARM = auto()
     DEFRAGMENT_NOW = auto()
     DEFRAGMENT_AFTER_COMPACTION = auto()
-    """The database is full. Defragment after the next compaction, which can leave pages nearly
-    empty although they still count as in use."""
+    """The database is full. Defragment after the next compaction, even if few pages are free then:
+    a compaction can leave nearly empty pages, which still count as in use."""
     DEFRAGMENT_IN_TURN = auto()
     """Most of the file is free, but no write waits for the space. The members defragment one after
     the other."""
