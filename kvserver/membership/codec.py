@@ -64,7 +64,8 @@ def encode_conf_context(
 
 
 def decode_conf_context(context: bytes) -> tuple[Member, bool]:
-    """Return the member of a conf change, and whether it is a promotion. Raises ValueError."""
+    """Return the member of a conf change, and whether it is a promotion. Raises ValueError if
+    `context` is malformed."""
     fields = JsonObject.parse(context)
     return member_of(fields), fields.flag("isPromote")
 
@@ -72,13 +73,14 @@ def decode_conf_context(context: bytes) -> tuple[Member, bool]:
 def decode_learners_max(context: bytes) -> int | None:
     """Return the `--max-learners` of the Keydeck member that proposed a learner, or None if the
     context has no limit. The limit is stored in the entry so that changing the flag later doesn't
-    change the entry's effect. Raises ValueError."""
+    change the entry's effect. Raises ValueError if `context` is malformed."""
     fields = JsonObject.parse(context)
     return fields.number("maxLearners") if "maxLearners" in fields else None
 
 
 def member_of(fields: JsonObject) -> Member:
-    """Convert a JSON object to a member. Raises ValueError."""
+    """Convert a JSON object to a member. Raises ValueError if the ID is missing or a field has the
+    wrong type."""
     if "id" not in fields:
         raise ValueError("the JSON object of a member lacks the field 'id'")
     return Member(
@@ -96,7 +98,7 @@ def encode_member(member: Member) -> bytes:
 
 
 def decode_member(record: bytes) -> Member:
-    """Decode a record of the `members` table. Raises ValueError."""
+    """Decode a record of the `members` table. Raises ValueError if it is malformed."""
     member, _ = decode_conf_context(record)
     return member
 
@@ -131,7 +133,8 @@ def encode_conf_state(conf_state: Any) -> bytes:
 
 
 def decode_conf_state(record: bytes) -> dict[str, Any]:
-    """Decode the JSON of `encode_conf_state` into the fields of a ConfState. Raises ValueError."""
+    """Decode the JSON of `encode_conf_state` into the fields of a ConfState. Raises ValueError if
+    `record` is malformed."""
     fields = JsonObject.parse(record)
     names = ("voters", "learners", "voters_outgoing", "learners_next")
     lists = {name: fields.numbers(name, UINT64) for name in names}
@@ -139,6 +142,7 @@ def decode_conf_state(record: bytes) -> dict[str, Any]:
 
 
 def decode_downgrade(record: bytes) -> str:
-    """Return the target version in a stored downgrade record, or "". Raises ValueError."""
+    """Return the target version in a stored downgrade record, or "" if no downgrade is enabled.
+    Raises ValueError if `record` is malformed."""
     fields = JsonObject.parse(record or b"{}")
     return fields.text("target-version") if fields.flag("enabled") else ""

@@ -1,4 +1,7 @@
-"""Member and cluster ids (spec/cluster.md §1)."""
+"""Computes the IDs of members, clusters and requests (spec/cluster.md §1).
+
+Member and cluster IDs are hashes, computed as in etcd. So all founding members derive the same IDs
+from their flags."""
 
 from __future__ import annotations
 
@@ -7,7 +10,8 @@ from collections.abc import Iterable, Sequence
 
 
 def member_id(peer_urls: Sequence[str], token: str, added_at_seconds: int | None = None) -> int:
-    """Compute a member's ID. For a member that is added at run time, pass `added_at_seconds`."""
+    """Compute a member's ID from its peer URLs and the cluster token. For a member that is added to
+    a running cluster, pass the Unix time as `added_at_seconds`."""
     text = "".join(sorted(peer_urls)) + token
     if added_at_seconds is not None:
         text += str(added_at_seconds)
@@ -21,7 +25,7 @@ def cluster_id(member_ids: Iterable[int]) -> int:
 
 
 def parse_id(text: str) -> int:
-    """Parse a hexadecimal ID. Raises ValueError."""
+    """Parse a hexadecimal ID. Raises ValueError unless it is an unsigned 64-bit number."""
     number = int(text, 16)
     if number < 0 or number.bit_length() > 64:
         raise ValueError(f"{text[:40]!r} is not a member ID; expected up to 16 hexadecimal digits")

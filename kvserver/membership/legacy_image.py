@@ -1,8 +1,9 @@
 """Encodes and decodes the member list in raft snapshots, in the JSON format of etcd's v2 store
 (spec/raft-wire.md §6).
 
-etcd up to 3.5 reads its membership from this JSON when it installs a snapshot, so the format must
-match exactly. The directory /0 describes the cluster, and /1 contains the keys of the v2 API."""
+This JSON is called the "legacy image". etcd up to 3.5 reads its membership from the image when it
+installs a snapshot, so the format must match exactly. The directory /0 describes the cluster, and
+/1 contains the keys of the v2 API."""
 
 from __future__ import annotations
 

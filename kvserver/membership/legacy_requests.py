@@ -1,8 +1,11 @@
 """Builds and applies the v2 requests that set member attributes and the cluster version
 (spec/raft-wire.md §5).
 
-etcd up to 3.5 proposes these requests. etcd 3.4 understands no others, and etcd 3.7 only
-understands their v3 replacements. Keydeck applies both kinds."""
+etcd up to 3.5 writes these two changes to the log as requests of its old v2 API. etcd 3.4
+understands only this form, and etcd 3.7 only the v3 form. Keydeck applies both forms.
+
+Keydeck doesn't store the keys that users wrote with the v2 API. It records only their names, so
+that `refuse_v2_keys` can prevent their unnoticed loss."""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ def refuse_v2_keys(membership: Membership) -> None:
     if keys := membership.v2_keys():
         raise FatalError(
             f"the cluster has keys of the v2 API, such as {keys[0]!r}, which Keydeck would lose. "
-            "Copy what you need to the v3 API, then repeat this with "
+            "Copy what you need to the v3 API, then run the command again with "
             "--v2-deprecation=write-only-drop-data"
         )
 

@@ -1,7 +1,8 @@
-"""The membership state machine: conf changes, attributes, the cluster version.
+"""Stores the cluster's members and version, as the raft log changes them.
 
-Every member must accept or reject a conf change in the same way, so the checks run in the same
-order as in etcd (spec/raft-wire.md §4).
+A "conf change" adds, promotes, updates or removes a member. Every member must accept or reject it
+in the same way, so the checks run in the same order as in etcd (spec/raft-wire.md §4). A member's
+"attributes", its name and client URLs, are set by a separate log entry.
 
 Used only on the event loop."""
 
@@ -102,8 +103,8 @@ class Membership:
         """Return the etcd version whose behaviour to follow when releases differ in how they apply
         a raft entry. This is the cluster version, or this server's version if the cluster has none
         yet."""
-        decided = minor_version(self.version or "") or (0, 0)
-        return decided if decided >= (3, 4) else OWN_MINOR
+        cluster_version = minor_version(self.version or "") or (0, 0)
+        return cluster_version if cluster_version >= (3, 4) else OWN_MINOR
 
     # -- checking a change, before it is proposed and again when it is applied
 
@@ -131,7 +132,8 @@ class Membership:
         elif kind == UPDATE:
             self._check_urls(member)
         elif self.voters() == [known]:
-            # Keep the last voter. Concurrent removals can lead here, and make etcd crash.
+            # Refuse to remove the last voter, which concurrent removals can attempt. etcd crashes
+            # in this case.
             raise errors.MemberNotEnoughStarted
 
     def _check_promote(self, known: Member | None) -> None:
@@ -190,8 +192,12 @@ class Membership:
         changes: list[tuple[int, int]] = []
         unlisted = dict(self._members)
         for member in listed:
-            own = unlisted.pop(member.id, None)
-            if not own or (own.peer_urls, own.is_learner) != (member.peer_urls, member.is_learner):
+            local = unlisted.pop(member.id, None)
+            if (
+                not local
+                or local.peer_urls != member.peer_urls
+                or local.is_learner != member.is_learner
+            ):
                 self._save(member)
                 changes.append((ADD_LEARNER if member.is_learner else ADD_VOTER, member.id))
         # Drop these members without marking them as removed, because the cluster can still add
@@ -224,8 +230,8 @@ class Membership:
         if self.version and (minor_version(self.version) or (0, 0)) > OWN_MINOR:
             raise errors.FatalError(
                 "invalid downgrade; server version is lower than determined cluster version: "
-                f"this is {SERVER_VERSION}, the cluster has {self.version}. Start a release of "
-                "that version, or have the cluster downgraded first"
+                f"this server has version {SERVER_VERSION}, but the cluster has {self.version}. "
+                "Start a release with the cluster's version, or downgrade the cluster first"
             )
 
     def set_downgrade(self, target: str) -> None:

@@ -1,10 +1,11 @@
-"""Strict reconfiguration checks: whether the cluster would still have a quorum after a change
-(spec/cluster.md §3.6).
+"""Refuses membership changes that would leave the cluster without a quorum
+(`--strict-reconfig-check`, spec/cluster.md §3.6).
 
-These are pure functions of the members and of those that are connected. A voter that was added and
-never started counts as one that is down. `connected` contains the IDs of the members that have been
-connected for long enough and have caught up, including this member.
-"""
+There are two errors:
+
+- `MemberNotEnoughStarted`: too few voters have ever started.
+- `Unhealthy`: too few voters are in `connected`. That set holds the IDs of this member, and of the
+  members that have a stable connection and have caught up."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ def _started_count(voters: Iterable[Member]) -> int:
 
 def check_add(members: Iterable[Member], is_learner: bool, connected: Set[int]) -> None:
     """Check that the cluster keeps its quorum if a member is added. Raises `MemberNotEnoughStarted`
-    or `Unhealthy`."""
+    if too few voters have started, and `Unhealthy` if too few are in `connected`."""
     voters = _voters(members)
     is_alone = len(voters) == 1 and voters[0].is_started
     if not is_learner and not is_alone and _started_count(voters) < quorum(len(voters) + 1):
@@ -69,4 +70,6 @@ def check_promote(members: Iterable[Member]) -> None:
 
 
 def is_in_sync(learner_match: int, leader_match: int) -> bool:
+    """Whether a learner has enough of the log to be promoted. The arguments are the last log
+    indexes that the learner and the leader are known to have."""
     return learner_match >= LEARNER_IS_IN_SYNC_RATIO * leader_match
