@@ -1,9 +1,12 @@
 """Finds and imports the mypyc-compiled versions of the server's performance-critical modules.
 
-mypyc turns them into C extensions that do the same in about half the processor time. Wheels
-contain the extensions next to the sources. In a checkout, `python -m kvserver.tools.compile` writes
-them to a cache directory named after a hash of the sources, so edited sources never run as an old
-copy, and `use_compiled_modules` makes Python import them from there. Without them the sources run.
+mypyc turns these modules into C extensions, which need about half the processor time.
+
+- A wheel contains the extensions next to the sources.
+- In a checkout, `python -m kvserver.tools.compile` writes the extensions to a cache directory, and
+  `use_compiled_modules` imports them from there. The directory's name is a hash of the sources, so
+  an outdated build is never used.
+- If there are no extensions, Python runs the sources.
 
 This module is imported first, so it imports nothing of kvserver.
 

@@ -19,7 +19,7 @@ _SECONDS = {
 
 
 def parse_duration(text: str) -> float:
-    """Parse a Go duration into seconds. Raises ValueError with Go's message."""
+    """Parse a Go duration into seconds. Raises ValueError with Go's message if it is invalid."""
     sign = 1.0
     rest = text
     if rest[:1] in ("+", "-"):

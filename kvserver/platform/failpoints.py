@@ -1,20 +1,20 @@
 """Failpoints: places where a test can make the member crash, stall or misbehave.
 
-A failpoint is a call such as `failpoints.hit("raftBeforeSave")`, which costs nearly nothing while
-no failpoint is armed. The terms and the HTTP surface are those of etcd's failpoints, so that the
-same scripts drive both: `panic`, `sleep("1s")` or `sleep(100)` (milliseconds), `return("text")`,
-`off`, each with an optional `N*` in front (only the first N hits).
+A failpoint is a call such as `failpoints.hit("raftBeforeSave")`. It does nothing until a test
+"arms" it with an action, called a "term". The terms are the same as in etcd:
 
-A `sleep` must delay only the code at the failpoint, but `hit` blocks the whole thread. So code on
-the event loop uses `pause`, which returns the delay, or `wait` in a coroutine.
+- `panic` kills the process.
+- `sleep("1s")` or `sleep(100)` (milliseconds) delays the caller.
+- `return("text")` returns the text to the caller.
+- `off` disarms the failpoint.
 
-A test in the same process can also register a callback (`arm_call`).
+A prefix limits the number of hits: `2*sleep(100)` sleeps only the first two times.
 
-Only tests arm failpoints. They set the variable `GOFAIL_FAILPOINTS` (`name=term;name=term`), or
-call the HTTP endpoint at the address in `GOFAIL_HTTP` (see `handle_request`).
+To arm failpoints, set `GOFAIL_FAILPOINTS` to `name=term;name=term`, or call the HTTP endpoint at
+the address in `GOFAIL_HTTP` (see `handle_request`). A test in the same process can use `arm_call`.
 
-Any thread may hit a failpoint, because a term is a dictionary value that is replaced atomically.
-"""
+Any thread may call `hit`, but a `sleep` blocks that thread. To keep the event loop running, use
+`pause`, which returns the delay, or `wait` in a coroutine."""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Reads JSON objects that other members have written, as Go reads them into a struct.
+"""Reads JSON that other members have written, with the same rules as Go and therefore etcd.
 
-Names match in any case, a missing field or null is the zero value, and invalid Unicode becomes
-U+FFFD. Invalid JSON, a field of the wrong type and too deep nesting all raise `ValueError`.
-"""
+- Field names are case-insensitive.
+- A missing or null field has the zero value of its type, such as 0, "" or False.
+- Invalid Unicode becomes U+FFFD.
+
+Invalid JSON, a field of the wrong type and too deep nesting all raise `ValueError`."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ GROWTH_BYTES = 16 * 1024 * 1024
 def keep_freed_memory() -> None:
     """Keep up to `FREE_BYTES_MAX` of freed memory for the next allocations.
 
-    By default, glibc returns the memory of each large response to the system, so the next one
+    By default, glibc returns the memory of each large response to the system, so the next response
     causes a page fault for every 4 kB. That takes more time than copying the data.
     """
     _mallopt(M_MMAP_THRESHOLD, MMAP_BYTES_MIN)

@@ -1,7 +1,7 @@
-"""The process's limits on open files and processors, and the connection limits that follow.
+"""Finds out how many open files and processors, and how much memory, this process may use.
 
-Some file descriptors are reserved, as in etcd, because the member would have to stop if it couldn't
-open a WAL file."""
+Each connection needs a file descriptor, so the limit on open files also limits the connections. As
+in etcd, some descriptors are reserved for files: a member that can't open a WAL file must stop."""
 
 from __future__ import annotations
 

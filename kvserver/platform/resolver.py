@@ -1,7 +1,8 @@
 """DNS lookups for the event loop. A slow lookup doesn't delay the lookups of other names.
 
-A lookup can't be cancelled, and takes ten seconds or more without a response. The loop's own
-resolver runs only two at a time, so the retries for one dead member would block all others."""
+A lookup can't be cancelled, and takes ten seconds or more without a response. The event loop's own
+resolver runs only two lookups at a time, so retrying the name of one dead member would block all
+other lookups. Here, each lookup gets a separate thread."""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
-"""Divides the event loop's time among all work that is too long for one callback.
+"""Runs long work, such as a compaction or a large Range, without blocking the event loop.
 
-Such work is split into steps of at most 2 ms, which wait in a `WorkQueue`. In each loop iteration,
-every queue gets one turn: its steps run in order until its time budget is used up. So no queue
-starves another, however many jobs it has. Sockets and timers are served between iterations.
+- The work is split into "steps": callbacks of at most 2 ms.
+- The steps wait in a `WorkQueue`. There is one queue for each kind of work.
+- In each iteration of the event loop, every queue gets one "turn": its steps run in order until the
+  queue's time budget (a "slice" of 4 ms) is used up.
+
+So a queue with many steps can't starve the other queues. Sockets and timers are served between
+iterations.
 
 Callback code uses a `Job`; a coroutine awaits `WorkQueue.next_turn`. Used only on the event
 loop."""
@@ -44,8 +48,8 @@ class Scheduler:
         clock: Callable[[], float],
         yield_gil: Callable[[], None] = do_nothing,
     ) -> None:
-        # `yield_gil` is called before each turn. It lets the WAL thread run, which a loop that
-        # never waits for input would starve.
+        # `yield_gil` is called before each turn. Without it, a busy event loop would keep the GIL,
+        # and the WAL thread couldn't run.
         self.loop = loop
         self.clock = clock
         self.yield_gil = yield_gil
@@ -74,7 +78,8 @@ class Scheduler:
 class WorkQueue:
     """A queue of short callbacks (steps) that share a time budget per event loop iteration.
 
-    Invariant: `_take_turn` is scheduled while a step waits or a budget is running (`_end`).
+    Invariant: `_take_turn` is scheduled while a step waits or a time budget has started
+    (`_budget_ends_at` is set).
     """
 
     def __init__(
@@ -90,7 +95,7 @@ class WorkQueue:
         """Whether this loop iteration's time budget was used up at the last `check_clock`."""
         self._budget_seconds = budget_seconds
         self._before_turn = before_turn
-        self._end: float | None = None
+        self._budget_ends_at: float | None = None
         self._is_scheduled = False
         self._waiting: deque[Callable[[], None]] = deque()
         self._deferred: list[Callable[[], None]] = []
@@ -121,22 +126,22 @@ class WorkQueue:
     def check_clock(self) -> bool:
         """Read the clock, update `is_over`, and return whether the queue's time budget is used up.
 
-        Code that works without queueing a step may call this too. If no budget is running, the call
-        starts a new one."""
+        Code that works without queueing a step may call this too. Outside a turn, the first call
+        starts the time budget."""
         now = self.clock()
-        if self._end is None:
-            self._end = now + self._budget_seconds
+        if self._budget_ends_at is None:
+            self._budget_ends_at = now + self._budget_seconds
             self._schedule()
-        elif now >= self._end:
+        elif now >= self._budget_ends_at:
             self.is_over = True
         return self.is_over
 
     def charge(self, seconds: float) -> None:
         """Deduct `seconds` from the budget, for work that a task will do later."""
-        if self._end is None:
+        if self._budget_ends_at is None:
             self.check_clock()
-        if self._end is not None:
-            self._end -= seconds
+        if self._budget_ends_at is not None:
+            self._budget_ends_at -= seconds
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -153,7 +158,7 @@ class WorkQueue:
         if waiting:
             self.scheduler.yield_gil()
             self._before_turn()
-            self._end = self.clock() + self._budget_seconds
+            self._budget_ends_at = self.clock() + self._budget_seconds
             while waiting and not self.is_over:
                 step = waiting.popleft()
                 step()
@@ -161,7 +166,7 @@ class WorkQueue:
             if waiting:
                 self._schedule()
         self.is_over = False
-        self._end = None
+        self._budget_ends_at = None
 
 
 class Job:

@@ -1,7 +1,8 @@
 """The system calls that differ between Linux and macOS. All other code uses portable calls.
 
-Both branches define the same names; Linux's has the documentation. A `handle` is a file descriptor,
-and errors are `OSError`. tests/e2e/test_portability.py runs the branch for macOS on Linux."""
+The two branches of `if sys.platform` define the same names; the docstrings are in the Linux branch.
+A `handle` is a file descriptor, and errors are `OSError`. tests/e2e/test_portability.py runs the
+branch for macOS on Linux."""
 
 from __future__ import annotations
 

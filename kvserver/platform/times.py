@@ -1,7 +1,8 @@
 """Parses the times that people type into the tools and the console.
 
 A time often selects the state to restore, so a text with two plausible meanings is refused.
-A `zone` of None is this machine's time zone.
+For example, `17h` could mean 17:00 or 17 hours ago. In all functions, `zone=None` means this
+machine's time zone.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ AMBIGUOUS = {
     r"\d\d?\.\d\d?\.?": "it could be a date or a time of day",
     r"\d\d?([/-]\d\d?|[/.-]\d\d?[/.-]\d*)( .*)?": "the order of day and month is ambiguous",
     r".*\d ?(months?|years?)( ago)?": "months and years differ in length",
-    r"(.* )?\d\d?:\d\d-\d\d(:\d\d)?": "it can be a period; a UTC offset needs a space before it",
+    r"(.* )?\d\d?:\d\d-\d\d(:\d\d)?": (
+        "it can be a period (from-to); if you mean a UTC offset, put a space before the minus sign"
+    ),
     r".*\d ?[ap]m": "it must use the 24-hour clock",
 }
 
@@ -53,7 +56,7 @@ def parse_time(
     text: str, now: datetime, zone: tzinfo | None, *, is_since: bool = False
 ) -> datetime:
     """Parse `text` and return the time in UTC. `zone` applies if the text names no zone. Raises
-    `BadTime`.
+    `BadTime` if the text is invalid or ambiguous.
 
     Set `is_since` if the time is the start of a period. Then `yesterday` means 00:00 on that day,
     and `2h` means two hours ago."""
@@ -166,7 +169,10 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
     that `zone` has at that time is accepted, because the console prints it."""
     moments = _occurrences(naive, zone)
     if not moments:
-        raise ValueError("the clocks skipped it in your zone; add a UTC offset such as +01:00")
+        raise ValueError(
+            "the clocks skipped it in your zone, as when daylight saving time begins; "
+            "add a UTC offset such as +01:00"
+        )
     if zone is None:
         _check_machine_zone(moments[0])
     moments = [

@@ -36,8 +36,8 @@ def resolved_url(url: str, resolve: Resolve) -> str:
     address = resolve(host)
     if not address:
         return url
-    shown = f"[{address}]" if ":" in address else address
-    return f"{parts.scheme}://{shown}:{parts.port}"
+    url_host = f"[{address}]" if ":" in address else address
+    return f"{parts.scheme}://{url_host}:{parts.port}"
 
 
 def is_address(host: str) -> bool:
