@@ -78,7 +78,8 @@ class HealthChecker:
         return seconds_of(JsonObject.parse(response.body).text("Now"))
 
     def report(self) -> None:
-        """Log the errors and the clock drifts of the last probes."""
+        """Log the errors and the clock drifts of the last probes. Then forget them, so that the
+        warnings about a member end after its removal."""
         for peer_id, error in self._errors.items():
             self._log.warn(
                 "prober detected unhealthy status",
@@ -92,3 +93,5 @@ class HealthChecker:
                     remote_peer_id=format_id(peer_id),
                     clock_drift=drift,
                 )
+        self._errors.clear()
+        self._drifts.clear()

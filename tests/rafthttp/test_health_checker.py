@@ -85,6 +85,10 @@ async def test_peer_health_probe_results_are_counted_and_logged(
     assert all(line["remote-peer-id"] == "ab" for line in log.lines)
     assert sum(peer.stats.round_trip.counts) == observed
     assert peer.stats.round_trip.sum == pytest.approx(0.003 * observed)
+    # A removed member is no longer probed, so it must not appear in the next report.
+    log.lines.clear()
+    checker.report()
+    assert log.lines == []
 
 
 def test_timestamp_in_go_format_is_parsed() -> None:
