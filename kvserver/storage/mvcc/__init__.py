@@ -1,4 +1,7 @@
-"""The multi-version store: the key index in memory, the records in the backend.
+"""The multi-version store: the key index is in memory, and the records are in the backend.
+
+A *record* is one stored put or deletion of a key. Its *revision key* is the encoded revision under
+which the backend stores it. A *long deletion* is a DeleteRange of very many keys.
 
     store.py             the state, writes, and reads of one key; the next four build on it
     txn.py               transactions; compare.py evaluates their conditions
@@ -9,12 +12,12 @@
 The parts of the store, which don't import it:
 
     index.py             all keys; key_tree.py orders them, key_history.py has their revisions
-    index_builder.py     builds the index at a start
+    index_builder.py     builds the index at startup
     long_delete.py       deletions of very many keys, which update the index afterwards
-    compaction.py        removes superseded records, after the reads in open_reads.py
+    compaction.py        removes superseded records; waits for the reads in open_reads.py
     hash_scan.py         the checksum of the records
     validation.py        checks of requests that don't depend on the state
-    range_query.py, revision.py, event.py    values
+    range_query.py, revision.py, event.py    value types
 
 A Put: `Store.put` -> `Index.put` (its revision and generation) -> `encode_kv` -> `Backend.append`
 -> an Event. A Range: `RangeQuery` -> positions in the ordered live keys -> their revisions ->
@@ -25,5 +28,5 @@ Invariants
   or not at all.
 - A revision's content never changes until a compaction removes it.
 - The revision and the compact revision never go back (Z5).
-- Long reads run in steps and don't block the event loop. Writes and reads in transactions do.
+- Long reads run in steps, so that they don't block the event loop.
 """

@@ -1,15 +1,18 @@
-"""Compacts the MVCC store. The compact revision changes at once, and the old records are then
-removed in short steps (spec/kv.md §9).
+"""Compacts the MVCC store. The compact revision changes at once, and a job then removes the old
+records in short steps (spec/kv.md §9).
 
-After `Store.compact`, reads below the revision fail, and the compaction is recorded as scheduled.
-Its job computes the hash up to that revision (X5), removes superseded records, and records the
-compaction as finished. If the process is killed in between, the next start repeats the job;
-removing a record twice does nothing. A key loses its oldest records first. If its tombstone were
-removed before its last put, a restart in between would bring the deleted key back.
+`Store.compact` records the compaction as scheduled, and reads below its revision fail from then on.
+Jobs run in the order of their compactions. Each job:
 
-Jobs run in the order of their compactions. Before it removes anything, a job waits for the reads
-below its revision. A long Range runs in steps, and would otherwise miss the keys whose records were
-removed between two of its steps.
+1. Waits for the running reads below its revision. A long Range runs in steps, and would otherwise
+   miss the keys whose records were removed between two steps.
+2. Removes the superseded revisions from the key index.
+3. Removes their records from the backend, and meanwhile computes the checksum for HashKV (X5).
+4. Records the compaction as finished.
+
+If the process is killed before step 4, the next start repeats the job. A key's oldest records are
+removed first: if its tombstone were removed before its last put, a restart in between would bring
+the deleted key back.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ NEVER_COMPACTED: Final = -1
 HASHES_MAX: Final = 10
 """The number of recent compactions whose KV hash is kept for HashKV requests (X5)."""
 BACKEND_PAGE_BYTES: Final = 4096
-# The positions in a revision key of the second-lowest bytes of main and sub.
+# The two bytes of a revision key that choose its shard in `_RevisionSet`: the second-lowest byte of
+# the main revision, and the second-lowest byte of the sub revision.
 _MAIN_SHARD_BYTE: Final = 6
 _SUB_SHARD_BYTE: Final = 15
 
@@ -85,7 +89,8 @@ class Compactions:
         """Queue a compaction to `revision`, and return its job. `previous` is the revision of the
         preceding compaction."""
         # Keep the hash only if the previous compaction has removed all its records (X5).
-        job = CompactionJob(self, revision, previous, hashes=previous == self.finished_revision)
+        keeps_hash = previous == self.finished_revision
+        job = CompactionJob(self, revision, previous, keeps_hash)
         failpoints.hit("compactBeforeCommitScheduledCompact")
         self.backend.put(META, SCHEDULED_COMPACT_REVISION, revision_key(revision, 0))
         failpoints.hit("compactAfterCommitScheduledCompact")
@@ -106,7 +111,7 @@ class Compactions:
             return None
         # Don't keep this job's hash. Some records may be removed already, so the hash would differ
         # from that of other members (X5).
-        self.jobs.append(CompactionJob(self, scheduled, self.finished_revision, hashes=False))
+        self.jobs.append(CompactionJob(self, scheduled, self.finished_revision, keeps_hash=False))
         return self.jobs[0]
 
     def _stored_revision(self, key: bytes) -> int:
@@ -114,6 +119,7 @@ class Compactions:
         return NEVER_COMPACTED if stored is None else main_of(stored)
 
     def finish(self, job: CompactionJob, kv_hash: KVHash | None) -> None:
+        """Remove `job`, the oldest job, from the queue, and record its compaction as finished."""
         self.jobs.popleft()
         if kv_hash is not None:
             self.hashes.append(kv_hash)
@@ -159,14 +165,14 @@ class CompactionJob:
     )
 
     def __init__(
-        self, compactions: Compactions, revision: int, previous: int, hashes: bool
+        self, compactions: Compactions, revision: int, previous: int, keeps_hash: bool
     ) -> None:
         self.revision = revision
         self.is_finished = False
         self.last_step = CompactionStep()
         self._compactions = compactions
         self._limits = compactions.limits
-        self._keeps_hash = hashes
+        self._keeps_hash = keeps_hash
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
         """The next key to compact in the key index, or None when all keys are done."""

@@ -1,5 +1,8 @@
-"""Evaluates the compares of a transaction (spec/kv.md §8.4). They see the store as it was before
-the transaction (T9)."""
+"""Evaluates the compares of a transaction (spec/kv.md §8.4). All compares see the store as it was
+before the transaction (T9).
+
+A compare can cover a large key range. So the evaluation is a generator, which yields the estimated
+time of each piece of work. The caller can pause between two pieces."""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Final, TypeVar
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.range_query import RangeQuery
-from kvserver.storage.mvcc.range_slices import Answer, cost_of, fetch, page_of
+from kvserver.storage.mvcc.range_slices import PartialResponse, cost_of, fetch, page_of
 from kvserver.storage.mvcc.revision import main_of
 from kvserver.storage.mvcc.store import Store
 from kvserver.wire.key_value import decode_kv
@@ -25,7 +28,7 @@ _LESS: Final[int] = rpc_pb2.Compare.LESS
 _NOT_EQUAL: Final[int] = rpc_pb2.Compare.NOT_EQUAL
 
 
-_MISSING: Final = kv_pb2.KeyValue()
+_MISSING_KEY: Final = kv_pb2.KeyValue()
 KEY_COMPARE_MICROSECONDS: Final = 5
 """The estimated microseconds for a compare of one key that reads no record."""
 
@@ -36,8 +39,9 @@ class Comparer:
     """Evaluates the compares of a transaction at one revision. If records must first be loaded from
     disk, it lists them in `answer.upcoming`."""
 
-    def __init__(self, store: Store, revision: int, answer: Answer) -> None:
+    def __init__(self, store: Store, revision: int, answer: PartialResponse) -> None:
         self.holds = True
+        """The result of the last `evaluate`: whether all its compares were true."""
         self._answer = answer
         self._store = store
         self._revision = revision
@@ -51,7 +55,7 @@ class Comparer:
             if compare.range_end or compare.target == _VALUE or store.revision != self._revision:
                 yield from self._evaluate_range(compare)
             else:
-                stored, given = _indexed_numbers(store, compare)
+                stored, given = _operands_from_index(store, compare)
                 self.holds = _apply_operator(compare.result, stored, given)
                 yield KEY_COMPARE_MICROSECONDS
             if not self.holds:
@@ -84,7 +88,7 @@ class Comparer:
             else:
                 yield self._store.limits.page_keys_min
         if is_empty:
-            self.holds = compare.target != _VALUE and _holds(compare, _MISSING)
+            self.holds = compare.target != _VALUE and _holds(compare, _MISSING_KEY)
 
 
 def _all_hold(compare: rpc_pb2.Compare, records: list[bytes]) -> bool:
@@ -106,7 +110,7 @@ def _holds(compare: rpc_pb2.Compare, kv: kv_pb2.KeyValue) -> bool:
     return _apply_operator(compare.result, 0, 0)
 
 
-def _indexed_numbers(store: Store, compare: rpc_pb2.Compare) -> tuple[int, int]:
+def _operands_from_index(store: Store, compare: rpc_pb2.Compare) -> tuple[int, int]:
     """Return the two numbers that a compare of one key tests, without reading its record: the key's
     current version, revision or lease ID, and the number given in `compare`. An unset number counts
     as 0 (C2). An unknown compare target gives (0, 0) (C5)."""

@@ -1,4 +1,7 @@
-"""Provides the watch events of a revision that deletes very many keys, in steps."""
+"""Provides the watch events of a revision that deletes very many keys.
+
+Creating an event for each deleted key at once would block the event loop. So only the list of keys
+is kept, and the events are created in batches while they are sent."""
 
 from __future__ import annotations
 
@@ -25,15 +28,16 @@ class DeletionHistory:
         self._store = store
         self._deletions = [(deletion.sub, deletion.keys) for deletion in deletions]
         self._events = events
-        self._subs = [event.sub for event in events]
+        self._sub_revisions = [event.sub for event in events]
         self._open_read = store.compactions.open_reads.begin(store.revision - 1)
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
-        """Return up to `limit` events in order, from the sub revision `sub` on."""
+        """Return up to `limit` events in order, from the sub revision `sub` on. The signature is
+        that of `Store.events_from`, but `main` and `last_revision` must both be `self.revision`."""
         assert main == last_revision == self.revision
         end_sub = sub + limit
-        first = bisect_left(self._subs, sub)
-        end = bisect_left(self._subs, end_sub)
+        first = bisect_left(self._sub_revisions, sub)
+        end = bisect_left(self._sub_revisions, end_sub)
         events = list(self._events[first:end])
         for first_sub, keys in self._deletions:
             for key_sub in range(max(sub, first_sub), min(end_sub, first_sub + len(keys))):

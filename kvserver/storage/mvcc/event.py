@@ -8,7 +8,7 @@ from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone, main_of, s
 from kvserver.wire.key_value import create_revision_of, key_of, tombstone_event_kv
 
 EVENTS_BYTES_MAX = 2 * 1024 * 1024
-"""A read of past events ends early once they have this size."""
+"""A read of past events stops when the events reach this total size."""
 
 
 class Event(NamedTuple):
@@ -22,7 +22,9 @@ class Event(NamedTuple):
     is_create: bool
     """Whether the event is a put that created the key."""
     main: int
+    """The revision of the change."""
     sub: int
+    """The position of the change within its revision, counted from 0."""
 
 
 def event_of(revision: RevisionKey, record: bytes) -> Event:

@@ -1,4 +1,7 @@
-"""Answers HashKV and Hash requests in steps (spec/kv.md X3 to X6)."""
+"""Computes the checksums for HashKV and Hash requests (spec/kv.md X3 to X6).
+
+HashKV covers the keys' history up to a revision, and Hash covers all tables. Both read many
+records, so they run in short steps that don't block the event loop."""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ class HashJob:
     __slots__ = ("_open_read", "_scan", "_store", "hash")
 
     def __init__(self, store: Store, revision: int) -> None:
-        """Raises `FutureRev` or `Compacted` if the revision can't be hashed."""
+        """Raises `FutureRev` if `revision` doesn't exist yet. Raises `Compacted` if `revision` is
+        below the compact revision, and no compaction has saved its hash."""
         self._store = store
         compactions = store.compactions
         compact_revision = store.compact_revision
@@ -42,15 +46,15 @@ class HashJob:
             # Make later compactions wait, because they would remove records that the hash covers.
             self._open_read = compactions.open_reads.begin(compact_revision)
         revision = revision or store.revision
-        kept = _live_at(store.index, bound_after(revision))
-        survives = _live_at(store.index, bound_after(compact_revision))
+        filter_current = _live_at(store.index, bound_after(revision))
+        filter_surviving = _live_at(store.index, bound_after(compact_revision))
         self._scan = HashScan(
             store.backend,
             revision,
             compact_revision,
-            kept,
+            filter_current,
             store.limits.hash_step_records,
-            survives,
+            filter_surviving,
         )
 
     def step(self) -> bool:
@@ -59,6 +63,7 @@ class HashJob:
         return self.hash is not None
 
     def upcoming(self) -> RecordRange | None:
+        """Return the range of records that the next step reads, so that they can be preloaded."""
         return self._scan.upcoming() if self.hash is None else None
 
     def result(self) -> Result:
@@ -73,14 +78,14 @@ class HashJob:
 def _live_at(index: Index, bound: bytes) -> RecordFilter:
     """Return a filter that keeps each key's newest put before the revision key `bound`."""
 
-    def kept(pairs: list[Pair]) -> list[Pair]:
+    def filter_current(pairs: list[Pair]) -> list[Pair]:
         return [
             (revision, record)
             for revision, record in pairs
             if index.find(key_of(record), bound) == revision
         ]
 
-    return kept
+    return filter_current
 
 
 class BackendHash:
@@ -91,21 +96,21 @@ class BackendHash:
 
     def __init__(self, backend: Backend) -> None:
         self._snapshot = backend.open_snapshot()
-        self._slices = self._table_slices()
+        self._batches = self._table_batches()
         self._hash = 0
 
-    def _table_slices(self) -> Iterator[tuple[str, list[Pair]]]:
+    def _table_batches(self) -> Iterator[tuple[str, list[Pair]]]:
         for table in sorted(TABLES):
             yield table, [(table.encode(), b"")]
             for pairs in self._snapshot.items(table):
                 yield table, pairs
 
     def step(self) -> bool:
-        next_slice = next(self._slices, None)
-        if next_slice is None:
+        next_batch = next(self._batches, None)
+        if next_batch is None:
             self._snapshot.close()
             return True
-        table, pairs = next_slice
+        table, pairs = next_batch
         parts: list[bytes] = []
         for key, value in pairs:
             if table != META or key not in _RAFT_POSITION_KEYS:

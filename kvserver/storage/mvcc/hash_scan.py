@@ -26,8 +26,8 @@ SEED = extend_crc(0, b"key")
 STEP_BYTES = 2_000_000
 
 RecordFilter = Callable[[list[Pair]], list[Pair]]
-"""A function that returns those of the given records that were current at a certain revision
-(X2)."""
+"""A function that keeps only the records that were *current* at a certain revision: the newest put
+of each key that existed then (X2)."""
 
 
 class KVHash(NamedTuple):
@@ -50,7 +50,7 @@ class HashScan:
         "_filter_current",
         "_filter_surviving",
         "_hash",
-        "_hash_of_all",
+        "_hash_if_no_keys",
         "_limit",
         "_next",
         "_revision",
@@ -63,18 +63,18 @@ class HashScan:
         backend: Backend,
         revision: int,
         compact_revision: int,
-        kept: RecordFilter,
+        filter_current: RecordFilter,
         step_records: int,
-        survives: RecordFilter | None = None,
+        filter_surviving: RecordFilter | None = None,
     ) -> None:
-        # `kept` selects the records that are current at `revision`.
-        # `survives` selects, among the records up to the compact revision, those that the
-        # compaction keeps. It is None if the compaction has already removed all others.
+        # `filter_current` selects the records that are current at `revision`.
+        # `filter_surviving` selects the records that the last compaction keeps. It is None if that
+        # compaction has finished removing records.
         self._backend = backend
         self._revision = revision
         self._compact_revision = compact_revision
-        self._filter_current = kept
-        self._filter_surviving = survives
+        self._filter_current = filter_current
+        self._filter_surviving = filter_surviving
         self._bound = bound_after(revision)
         self._compact_bound = bound_after(compact_revision)
         self._next = FIRST
@@ -83,9 +83,9 @@ class HashScan:
         self.last_read: list[Pair] = []
         """The records that the last step has read."""
         self._hash = SEED
-        self._hash_of_all: int | None = SEED
-        """A second hash, which also covers the records up to the compact revision. It is the result
-        if no key exists at the hashed revision. It is set to None once an existing key is found."""
+        self._hash_if_no_keys: int | None = SEED
+        """The result for a special case: if no key exists at the hashed revision, the hash also
+        covers the records up to the compact revision. None once an existing key is found."""
 
     def step(self) -> bool:
         """Hash the next records. Return True when the scan is complete."""
@@ -101,7 +101,7 @@ class HashScan:
         is_last = len(pairs) < self._limit and size < STEP_BYTES
         records_that_fit = len(pairs) * STEP_BYTES // (size + 1)
         self._limit = max(1, min(self._step_records, records_that_fit))
-        self._add(self._without_tombstones_at_compact_revision(pairs))
+        self._add_to_hash(self._without_tombstones_at_compact_revision(pairs))
         return is_last
 
     def skip_to(self, key: bytes) -> None:
@@ -113,16 +113,18 @@ class HashScan:
         return RecordRange(self._next, self._bound, self._limit)
 
     def result(self) -> KVHash:
-        value = self._hash if self._hash_of_all is None else self._hash_of_all
+        value = self._hash if self._hash_if_no_keys is None else self._hash_if_no_keys
         return KVHash(value, self._compact_revision, self._revision)
 
-    def _add(self, pairs: list[Pair]) -> None:
+    def _add_to_hash(self, pairs: list[Pair]) -> None:
         old_count = bisect_left(pairs, self._compact_bound, key=itemgetter(0))
-        if self._hash_of_all is not None:
+        if self._hash_if_no_keys is not None:
             if self._filter_current(pairs):
-                self._hash_of_all = None
+                self._hash_if_no_keys = None
             else:
-                self._hash_of_all = _crc(self._surviving(pairs, old_count), self._hash_of_all)
+                self._hash_if_no_keys = _crc(
+                    self._surviving(pairs, old_count), self._hash_if_no_keys
+                )
         if old_count:
             pairs = self._filter_current(pairs[:old_count]) + pairs[old_count:]
         self._hash = _crc(pairs, self._hash)

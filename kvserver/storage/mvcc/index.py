@@ -1,4 +1,7 @@
-"""The key index: which revisions every key has. Everything here is in memory.
+"""The in-memory key index, which maps each key to its revisions.
+
+A read first finds a *revision key* here: an encoded revision, under which the backend stores one
+put or deletion. The index consists of two ordered trees, `live` and `dead`.
 
 Invariants
 - `live` has the keys that exist now, each with the revision of its newest put. It also has
@@ -7,8 +10,8 @@ Invariants
 - `dead` has the deleted keys that still have a history, each with the revision of its deletion.
 - Every revision in the index has a record in the backend.
 
-Reads of the current revision use `live` only. Reads of the past look at live and dead keys and pick
-their revision. Intervals are [key, end); an end of None means no upper bound.
+Reads of the current revision use `live` only. Reads of a past revision search the key histories in
+both trees. Intervals are [key, end); an end of None means no upper bound.
 
 Used only on the event loop."""
 
@@ -60,7 +63,8 @@ class Index:
     # Writing
 
     def put(self, key: bytes, revision: RevisionKey, main: int) -> tuple[int, int]:
-        """Record a put. Returns the create revision and the version that the key has now."""
+        """Record a put under the revision key `revision`, whose main revision is `main`. Return the
+        create revision and the version that the key has now."""
         if not self._seek(key):
             self._create(key, revision, main, 1)
             self._note_change(main, key, 1)
@@ -158,10 +162,10 @@ class Index:
     def remove_oldest(self, key: bytes, history: KeyHistory, count: int) -> None:
         """Remove the `count` oldest revisions from the key's history."""
         key_history.remove_oldest(history, count)
-        left = key_history.length(history)
-        if not left:
+        revisions_left = key_history.length(history)
+        if not revisions_left:
             self._take_dead(key)
-        elif left == 1:
+        elif revisions_left == 1:
             _, version = key_history.generation(history)
             if version == 1 and self.live.seek(key):
                 # A key that was put only once needs no history.
@@ -320,9 +324,9 @@ class Index:
         count = self.count(key, end)
         # Start with the current count, and undo the later creations and deletions.
         first_later = bisect_left(self.changes, (revision + 1,))
-        for _, changed, growth in self.changes[first_later:]:
-            if key <= changed and (end is None or changed < end):
-                count -= growth
+        for _, changed_key, count_change in self.changes[first_later:]:
+            if key <= changed_key and (end is None or changed_key < end):
+                count -= count_change
         for main, keys in self._recent_long_deletes:
             if main > revision:
                 first = bisect_left(keys, key)
@@ -330,11 +334,11 @@ class Index:
                 count += last - first
         return count
 
-    def _note_change(self, main: int, key: bytes, growth: int) -> None:
+    def _note_change(self, main: int, key: bytes, count_change: int) -> None:
         changes = self.changes
-        changes.append((main, key, growth))
+        changes.append((main, key, count_change))
         if len(changes) >= self._changes_max:
-            middle_revision, _key, _growth = changes[len(changes) // 2]
+            middle_revision, _key, _count_change = changes[len(changes) // 2]
             self.forget_changes(middle_revision)
 
     def forget_changes(self, revision: int) -> None:

@@ -6,10 +6,12 @@ create and mod revisions are both the revision of that put.
 A history is a bytearray, because a list of revision keys would take three times the memory, and the
 garbage collector would visit all such lists in one pause. The layout:
 
-    create revision and version of the newest generation, 8 bytes each; invalid for a deleted key
-    revision keys, ascending, 18 bytes each: those of puts are padded with a zero byte
+    header   the key's create revision and version, 8 bytes each; invalid for a deleted key
+    items    encoded revisions (*revision keys*), oldest first, 18 bytes each; the revision key
+             of a put has only 17 bytes, and is padded with a zero byte
 
-A tombstone ends a generation (spec/kv.md M5).
+A *generation* is the life of a key from its creation to its deletion (spec/kv.md M5). The header
+describes the newest generation.
 """
 
 from __future__ import annotations

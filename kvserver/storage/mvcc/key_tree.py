@@ -1,4 +1,6 @@
-"""A two-level B+ tree that maps keys, in ascending order, to their newest revision and history.
+"""The ordered map of the key index. It maps each key to its newest revision and its history.
+
+The map is a two-level B+ tree: a list of *leaves*, each with a sorted list of keys.
 
 A dictionary plus a sorted list would need 50 % more memory, and would block the event loop whenever
 it is resized. A change to the tree touches only one or two leaves.
@@ -105,7 +107,7 @@ class KeyTree:
         self._sizes[self._leaf_number] += 1
         self.size += 1
         if len(leaf.keys) > self._leaf_keys_max:
-            self._rebalance(self._leaf_number, 1, leaf)
+            self._replace_leaves(self._leaf_number, 1, leaf)
 
     def remove(self) -> None:
         """Remove the key at the cursor. A leaf that becomes small is merged with a neighbor."""
@@ -122,13 +124,14 @@ class KeyTree:
             left.keys += right.keys
             left.revisions += right.revisions
             left.histories += right.histories
-            self._rebalance(number, 2, left)
+            self._replace_leaves(number, 2, left)
 
     def _is_at(self, key: bytes) -> bool:
         keys = self._leaf.keys
         return self._position < len(keys) and keys[self._position] == key
 
     def _is_just_before(self, key: bytes) -> bool:
+        """Whether `key` belongs at the position after the cursor, in the same leaf."""
         keys = self._leaf.keys
         position = self._position
         if position >= len(keys) or key < keys[position]:
@@ -140,10 +143,11 @@ class KeyTree:
         )
 
     def _locate(self, key: bytes) -> tuple[int, int]:
+        """Return (leaf number, position in the leaf) where `key` is, or would be inserted."""
         number = bisect_right(self._separators, key)
         return number, bisect_left(self._leaves[number].keys, key)
 
-    def _rebalance(self, number: int, count: int, leaf: _Leaf) -> None:
+    def _replace_leaves(self, number: int, count: int, leaf: _Leaf) -> None:
         """Replace `count` leaves, starting at position `number`, with `leaf`. Split `leaf` if it
         has too many keys."""
         size = len(leaf.keys)
@@ -182,13 +186,13 @@ class KeyTree:
 
     def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
         keys: list[bytes] = []
-        for leaf, first, last in self._spans(key, end):
+        for leaf, first, last in self._leaf_ranges(key, end):
             keys += leaf.keys[first:last]
         return keys
 
     def revisions(self, key: bytes, end: bytes | None) -> list[RevisionKey]:
         revisions: list[RevisionKey] = []
-        for leaf, first, last in self._spans(key, end):
+        for leaf, first, last in self._leaf_ranges(key, end):
             joined = bytes(leaf.revisions[first * PUT_LENGTH : last * PUT_LENGTH])
             revisions += [
                 joined[n * PUT_LENGTH : (n + 1) * PUT_LENGTH] for n in range(last - first)
@@ -197,29 +201,29 @@ class KeyTree:
 
     def histories(self, key: bytes, end: bytes | None) -> list[KeyHistory | None]:
         histories: list[KeyHistory | None] = []
-        for leaf, first, last in self._spans(key, end):
+        for leaf, first, last in self._leaf_ranges(key, end):
             histories += leaf.histories[first:last]
         return histories
 
-    def _spans(self, key: bytes, end: bytes | None) -> list[tuple[_Leaf, int, int]]:
+    def _leaf_ranges(self, key: bytes, end: bytes | None) -> list[tuple[_Leaf, int, int]]:
         """Return (leaf, start position, end position) for each leaf with keys in [key, end)."""
         number, first = self._locate(key)
-        left = self.count(key, end)
-        spans = []
-        while left:
-            last = min(self._sizes[number], first + left)
-            spans.append((self._leaves[number], first, last))
-            left -= last - first
+        keys_left = self.count(key, end)
+        leaf_ranges = []
+        while keys_left:
+            last = min(self._sizes[number], first + keys_left)
+            leaf_ranges.append((self._leaves[number], first, last))
+            keys_left -= last - first
             number += 1
             first = 0
-        return spans
+        return leaf_ranges
 
     def discard_some(self, count: int) -> None:
-        """Remove about `count` of the last keys."""
+        """Remove whole leaves from the end until `count` keys are gone, or the tree is empty."""
         remaining = max(self.size - count, 0)
         while self.size > remaining:
             self.size -= self._sizes[-1]
             if self._separators:
-                self._rebalance(len(self._leaves) - 2, 2, self._leaves[-2])
+                self._replace_leaves(len(self._leaves) - 2, 2, self._leaves[-2])
             else:
-                self._rebalance(0, 1, _Leaf([], bytearray(), []))
+                self._replace_leaves(0, 1, _Leaf([], bytearray(), []))

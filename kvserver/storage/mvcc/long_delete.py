@@ -1,10 +1,13 @@
-"""Deletes very many keys without blocking the event loop. The deletion takes effect at once, but
-the key index is updated later.
+"""Deletes very many keys without blocking the event loop.
 
-The store moves to the new revision and the backend gets all tombstones, so flushes, snapshots and
-restarts see a complete deletion. A deleted key is *pending* until it has been removed from the
-index and from its lease. Pending keys are removed in short steps, or as soon as a request names
-them. Range reads skip pending keys (index.py), so clients never see them."""
+Removing the keys from the key index is the slow part, so such a deletion has two phases:
+
+1. At once, the store moves to the new revision and the backend gets all tombstones. So flushes,
+   snapshots and restarts see a complete deletion.
+2. Later, the keys are removed from the index and from their leases, in short steps.
+
+Between the phases, a deleted key is *pending*. Clients never see pending keys: range reads skip
+them (index.py), and a request for a single pending key removes that key first."""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from kvserver.wire.key_value import encode_tombstone
 
 LONG_BYTES = 32 * 1024
 """A deletion of few keys also becomes a `LongDelete` if the keys together exceed this size. An
-ordinary deletion would copy them all at once."""
+ordinary deletion would copy all keys at once."""
 
 
 def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
@@ -68,6 +71,7 @@ class LongDelete:
         self.main = main
         self.sub = sub
         self.is_revoke = is_revoke
+        """Whether the keys are deleted because their lease was revoked."""
         self.leases: set[int] = set()
         """The IDs of the leases from which all of `keys` have already been detached."""
         self._remove = remove
@@ -97,11 +101,11 @@ class LongDelete:
 
     def pending(self, key: bytes, end: bytes | None) -> Iterator[bytes]:
         """Yield the deleted keys in [key, end) that are still in the key index."""
-        span = self._span(key, end)
-        return compress(self.keys[span], self._is_pending[span])
+        positions = self._positions(key, end)
+        return compress(self.keys[positions], self._is_pending[positions])
 
     def pending_count(self, key: bytes, end: bytes | None) -> int:
-        return self._is_pending[self._span(key, end)].count(True)
+        return self._is_pending[self._positions(key, end)].count(True)
 
     def without_pending(self, keys: list[bytes]) -> list[bytes]:
         """Filter the sorted list `keys`: drop the keys that this deletion has deleted but not yet
@@ -121,7 +125,7 @@ class LongDelete:
             kept.append(key)
         return kept
 
-    def _span(self, key: bytes, end: bytes | None) -> slice:
+    def _positions(self, key: bytes, end: bytes | None) -> slice:
         first = bisect_left(self.keys, key, self._first)
         last = None if end is None else bisect_left(self.keys, end, first)
         return slice(first, last)

@@ -1,8 +1,9 @@
-"""Answers Range requests, in steps if they are long.
+"""Answers Range requests. A long Range runs in short steps, so that it doesn't block the event
+loop.
 
-A cursor reads one revision. The store may change between its steps, but the content of a revision
-doesn't, and a compaction waits for cursors below it. So the steps give one consistent response.
-"""
+A *cursor* holds the state of a read between its steps. Writes may be applied between two steps, but
+the response is still consistent: a cursor reads one fixed revision, and a compaction waits before
+it removes records of that revision."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from typing import Final
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_query import RangeQuery, has_filters
-from kvserver.storage.mvcc.range_slices import Answer, slices
+from kvserver.storage.mvcc.range_slices import PartialResponse, slices
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.responses import range_summary
@@ -21,18 +22,18 @@ from kvserver.wire.responses import range_summary
 LARGE_BYTES: Final = 512 * 1024
 """A Range response of at least this size is sent in parts instead of being joined."""
 
-Work = Callable[[Answer], Iterator[int]]
-"""A generator function that reads the store and fills an `Answer`. After each piece of work, it
-yields that piece's estimated duration in microseconds."""
+Work = Callable[[PartialResponse], Iterator[int]]
+"""A generator function that reads the store and fills a `PartialResponse`. After each piece of
+work, it yields that piece's estimated duration in microseconds."""
 
 
 class Cursor:
     """A read of the store in progress. Call `step` until it returns True."""
 
     def __init__(self, store: Store, revision: int, work: Work) -> None:
-        # `work` reads nothing below `revision`. It must not refer to this object, because
-        # compactions wait until an abandoned cursor is freed.
-        self.answer = Answer()
+        # `revision` is the oldest revision that `work` reads. `work` must not refer to this cursor:
+        # the reference cycle would keep an abandoned cursor alive, and block compactions.
+        self.answer = PartialResponse()
         self._oldest_revision = revision
         self._open_reads = store.compactions.open_reads
         self._open_read: OpenRead | None = None
@@ -44,7 +45,7 @@ class Cursor:
         """Free the collected records, and start the read again. It will give the same result. To
         restart a complete read, call this right after its last step, before a compaction runs."""
         self.hold()
-        self.answer = Answer()
+        self.answer = PartialResponse()
         self._slices = self._work(self.answer)
 
     def suspend(self) -> None:
@@ -57,12 +58,12 @@ class Cursor:
 
         After creating a cursor, call `step` or `hold` before returning to the event loop. Otherwise
         a compaction could remove the records that the cursor needs."""
-        spent = 0
+        spent_microseconds = 0
         answer = self.answer
         answer.upcoming = []
         for cost in self._slices:
-            spent += cost
-            if spent >= self._step_microseconds or answer.upcoming:
+            spent_microseconds += cost
+            if spent_microseconds >= self._step_microseconds or answer.upcoming:
                 self.hold()
                 return False
         self._open_read = None
@@ -126,10 +127,10 @@ class RangeCursor(Cursor):
         """Whether the response probably has more than `limits.records_at_once` records. The
         estimate counts the keys that exist now, even if the Range reads an older revision."""
         query = self._query
-        few = self._store.limits.records_at_once
-        if query.count_only or 0 < query.limit <= few:
+        records_max = self._store.limits.records_at_once
+        if query.count_only or 0 < query.limit <= records_max:
             return False
-        return self._store.index.live.count(query.key, query.end) > few
+        return self._store.index.live.count(query.key, query.end) > records_max
 
     def result(self) -> Result:
         """Finish the Range. Return the revision for the response header (H2), and the encoded
@@ -152,12 +153,13 @@ class RangeCursor(Cursor):
 
 def open_range(store: Store, request: rpc_pb2.RangeRequest) -> RangeCursor:
     """Start a Range at the request's revision, or at the current revision if it names none. Raises
-    `Compacted` or `FutureRev`."""
+    `Compacted` or `FutureRev` if that revision is compacted or doesn't exist yet."""
     return RangeCursor(store, request)
 
 
 def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
-    """Answer a Range without yielding to the event loop. Raises `Compacted` or `FutureRev`."""
+    """Answer a Range without yielding to the event loop. Raises `Compacted` or `FutureRev` if the
+    requested revision is compacted or doesn't exist yet."""
     if (
         request.range_end
         or request.revision > 0

@@ -1,4 +1,5 @@
-"""A parsed Range request."""
+"""Converts a Range request into the values that the store needs to run it: the key interval, the
+revision, the filters, and how many keys must be read."""
 
 from __future__ import annotations
 
@@ -49,7 +50,8 @@ class RangeQuery:
     )
 
     def __init__(self, request: rpc_pb2.RangeRequest, revision: int, sub: int = 0) -> None:
-        # An operation of a transaction also sees the first `sub` changes of the next revision.
+        # `sub` is for a Range inside a transaction: the number of changes that the transaction has
+        # already made. They belong to `revision + 1`, and the Range must see them.
         self.revision = revision
         self.sub = sub
         self.bound = revision_key(revision + 1, sub) if sub else bound_after(revision)
@@ -62,11 +64,14 @@ class RangeQuery:
         self.target = request.sort_target
         self.descends = request.sort_order == _DESCEND
         self.filters = Filters(request) if has_filters(request) else None
-        # Without a sort order and filters, etcd takes the first limit + 1 keys, and only then sorts
-        # them by the target. Sorting all keys would return other keys than etcd does (R10).
+        # If the request has a sort target, but no sort order and no filters, etcd takes the first
+        # limit + 1 keys, and sorts only those. Do the same, to return the same keys (R10). The
+        # extra key shows whether the response must set `more`.
         is_in_key_order = self.target == _KEY and not self.descends
-        is_cut_first = self.filters is None and (request.sort_order == _NONE or is_in_key_order)
-        self.keys_needed: int | None = self.limit + 1 if self.limit and is_cut_first else None
+        limits_before_sort = self.filters is None and (
+            request.sort_order == _NONE or is_in_key_order
+        )
+        self.keys_needed: int | None = self.limit + 1 if self.limit and limits_before_sort else None
         """The number of keys after which the query can stop, or None if it needs all keys."""
         self.wants_last = bool(
             self.limit and self.filters is None and self.target == _KEY and self.descends

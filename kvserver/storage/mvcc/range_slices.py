@@ -1,8 +1,14 @@
-"""Generators that execute a Range request in small pieces.
+"""Runs a Range request in short pieces of work (*slices*), so that it doesn't block the event loop.
 
-A Range collects keys in key order, then filters, sorts, truncates and encodes them (spec/kv.md R9).
-After each piece of work, a generator yields its estimated duration in microseconds. `RangeCursor`
-adds up the durations to decide when to let other requests run."""
+A Range has three phases (spec/kv.md R9):
+
+1. Collect *revision keys* from the key index, one batch (*page*) at a time. A revision key
+   identifies a stored KeyValue (a *record*) in the backend.
+2. Filter and sort the revision keys, and apply the limit.
+3. Fetch the records, and encode them.
+
+Most functions here are generators. After each slice, they yield its *cost*: the estimated duration
+in microseconds. `RangeCursor` adds up the costs to decide when to let other requests run."""
 
 from __future__ import annotations
 
@@ -54,8 +60,8 @@ Row = tuple[Any, RevisionKey]
 """One key to sort, as (value of the field to sort by, revision key)."""
 
 
-class Answer:
-    """The partial result of a Range."""
+class PartialResponse:
+    """The response of a read, as far as it has been built."""
 
     def __init__(self) -> None:
         self.held_bytes = 0
@@ -81,7 +87,7 @@ class Answer:
         return sum(map(len, self.parts))
 
 
-def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
+def slices(store: Store, query: RangeQuery, answer: PartialResponse) -> Iterator[int]:
     """Run a Range and fill `answer`. Yield the estimated microseconds of each piece of work."""
     is_in_key_order = query.target == _KEY and not query.descends
     if query.keys_only and is_in_key_order and query.filters is None and not query.count_only:
@@ -101,7 +107,7 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         yield cost
 
 
-def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
+def _list_keys(store: Store, query: RangeQuery, answer: PartialResponse) -> Iterator[int]:
     """Answer with `keys_only` from the key index. Only the records of keys that have changed since
     the query's revision are read."""
     yield from count(store, query, answer)
@@ -118,14 +124,14 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
         answer.held_bytes += ROW_BYTES * len(puts)
         replaced = [revision for revision in page if revision not in puts]
         # The index describes only a key's newest put. Read the records of the replaced puts.
-        at = 0
+        position = 0
         for records in fetch(store, replaced, answer):
             cost = 2 * cost_of(records)
             for record in without_values(records, query):
                 kv = decode_kv(record)
-                puts[replaced[at]] = kv.key, kv.create_revision, kv.version
+                puts[replaced[position]] = kv.key, kv.create_revision, kv.version
                 answer.held_bytes += len(record)
-                at += 1
+                position += 1
             records.clear()
             yield cost
         encoded = []
@@ -152,7 +158,7 @@ def without_values(records: list[bytes], query: RangeQuery) -> list[bytes]:
 
 
 def select(
-    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: PartialResponse
 ) -> Iterator[int]:
     """Fill `revisions` with the revision keys of the response's records, in their final order."""
     yield from _collect(store, query, revisions, answer)
@@ -171,7 +177,7 @@ def cost_of(records: list[bytes]) -> int:
 
 
 def _collect(
-    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: PartialResponse
 ) -> Iterator[int]:
     """Count the keys in the query's range into `answer.count`. Append the revision keys of the
     records that the query needs to `revisions`."""
@@ -181,7 +187,7 @@ def _collect(
     if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
         yield from count(store, query, answer)
         if answer.count and not query.count_only:
-            yield from _walk(store, query, query.key, revisions, answer)
+            yield from _collect_pages(store, query, query.key, revisions, answer)
         return
     keys_needed = index.live.count(key, end)
     answer.count = keys_needed
@@ -194,11 +200,15 @@ def _collect(
     revisions += page
     yield len(page) // 2
     if resume_key is not None and keys_needed > store.limits.page_keys_max:
-        yield from _walk(store, query, resume_key, revisions, answer)
+        yield from _collect_pages(store, query, resume_key, revisions, answer)
 
 
-def _walk(
-    store: Store, query: RangeQuery, key: bytes, revisions: list[RevisionKey], answer: Answer
+def _collect_pages(
+    store: Store,
+    query: RangeQuery,
+    key: bytes,
+    revisions: list[RevisionKey],
+    answer: PartialResponse,
 ) -> Iterator[int]:
     """Read the key index from `key` on, and append each key's revision key to `revisions`. Stop
     when the query has all the keys it needs."""
@@ -227,16 +237,16 @@ def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
     return store.index.page_at(key, query.end, limit, query.bound)
 
 
-def count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
+def count(store: Store, query: RangeQuery, answer: PartialResponse) -> Iterator[int]:
     """Set `answer.count` to the number of keys in the query's range (R4). The keys are only scanned
     if the key index doesn't remember all changes since the query's revision."""
     index = store.index
     if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)
         return
-    recent = None if query.sub else index.count_at(query.revision, query.key, query.end)
-    if recent is not None:
-        answer.count = recent
+    known_count = None if query.sub else index.count_at(query.revision, query.key, query.end)
+    if known_count is not None:
+        answer.count = known_count
         return
     key: bytes | None = query.key
     while key is not None:
@@ -246,14 +256,14 @@ def count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
 
 
 def fetch(
-    store: Store, revisions: list[RevisionKey], answer: Answer, size: int = 0
+    store: Store, revisions: list[RevisionKey], answer: PartialResponse, size: int = 0
 ) -> Iterator[list[bytes]]:
     """Yield the records for `revisions` in lists of limited size. The first list has at most `size`
     records, by default `first_fetch_records`. An empty list means that the caller must preload the
     records in `answer.upcoming`.
 
-    The caller must clear each list before its own next `yield`. These records don't count against
-    the memory budget, and any number of reads can be suspended at once."""
+    The caller must clear each list before its own next `yield`. Otherwise many paused reads
+    could hold unlimited memory, because these records don't count against the memory budget."""
     backend = store.backend
     position = 0
     size = size or store.limits.first_fetch_records
@@ -280,24 +290,24 @@ def fetch(
 
 
 def _filter_and_sort(
-    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: PartialResponse
 ) -> Iterator[int]:
     """Filter and sort `revisions` in place. Ties keep their order, also when descending (R8). With
     a limit, only the rows that can still be in the response are kept."""
     # One large sort would block the event loop, so short runs are sorted and then merged.
     runs: list[list[Row]] = [[]]
-    kept = query.limit + 1 if query.limit else None
+    rows_needed = query.limit + 1 if query.limit else None
     for rows, cost in _rows(store, query, revisions, answer):
         if len(runs[-1]) >= store.limits.sorted_at_once:
             runs.append([])
         run = runs[-1]
         run += rows
         answer.held_bytes += ROW_BYTES * len(rows)
-        is_far_over_limit = kept is not None and len(run) > 2 * kept
+        is_far_over_limit = rows_needed is not None and len(run) > 2 * rows_needed
         if len(run) >= store.limits.sorted_at_once or is_far_over_limit:
             run.sort(key=_field_of, reverse=query.descends)
             cost += len(run) // 4
-            runs[-1] = run[:kept]
+            runs[-1] = run[:rows_needed]
         yield cost
     runs[-1].sort(key=_field_of, reverse=query.descends)
     merged = iter(
@@ -310,7 +320,7 @@ def _filter_and_sort(
 
 
 def _rows(
-    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: PartialResponse
 ) -> Iterator[tuple[list[Row], int]]:
     """Yield the rows that pass the filters, some at a time, with their cost in microseconds."""
     filters = query.filters
@@ -325,10 +335,10 @@ def _rows(
             yield [(main_of(revision) if by_mod else 0, revision) for revision in page], cost
             continue
         yield [], cost
-        at = 0
+        position = 0
         for records in fetch(store, page, answer):
-            rows = _rows_of(records, page[at : at + len(records)], query)
-            at += len(records)
+            rows = _rows_of(records, page[position : position + len(records)], query)
+            position += len(records)
             if query.target == _VALUE:
                 answer.held_bytes += sum(map(len, records))
             cost = 2 * cost_of(records)
@@ -350,7 +360,7 @@ def _rows_of(records: list[bytes], revisions: list[RevisionKey], query: RangeQue
     return rows
 
 
-def _encode(store: Store, records: list[bytes], answer: Answer) -> None:
+def _encode(store: Store, records: list[bytes], answer: PartialResponse) -> None:
     answer.kv_count += len(records)
     parts = answer.parts
     if answer.is_deleted:
@@ -359,7 +369,7 @@ def _encode(store: Store, records: list[bytes], answer: Answer) -> None:
         parts += range_kvs_parts(records)
     # Join the parts in batches, because joining 100 MB at the end would block the event loop.
     if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
-        # A short list means that the records are large, and those aren't worth copying.
+        # `fetch` returns few records at a time if they are large. Don't copy large records.
         if len(records) >= store.limits.first_fetch_records:
             parts[answer.final_parts :] = [b"".join(parts[answer.final_parts :])]
         answer.final_parts = len(parts)

@@ -1,12 +1,11 @@
 """Implements the RangeStream RPC, which returns the result of a Range in chunks (spec/kv.md §14).
 
-All chunks read the revision pinned at the first one. Because the client may be slow, a compaction
-doesn't wait for the stream: if its revision is compacted, the stream ends with the error for
-compacted revisions.
+All chunks are read at the same revision. A compaction doesn't wait for the stream, because the
+client may be slow. If the stream's revision is compacted, the stream fails with `Compacted`.
 
-Keys are streamed as they are found, except when the request names a sort target other than the key
-and no order: then the whole range is sorted first, as for Range. (etcd 3.7.1 sorts each chunk
-separately, and so loses and repeats keys.)
+Usually, keys are sent in key order while they are read. If the request has another sort target,
+such as the value, the whole result is sorted before the first chunk is sent. (etcd 3.7.1 sorts each
+chunk separately, and so loses and repeats keys.)
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.range_slices import (
-    Answer,
+    PartialResponse,
     count,
     fetch,
     page_of,
@@ -70,12 +69,14 @@ class RangeStream:
         store.counters.ranges += 1
 
     def chunks(self, bytes_max: Callable[[], int]) -> Iterator[bytes | list[RevisionKey]]:
-        """Yield the encoded responses. The records of each have at most `bytes_max()` bytes, apart
-        from the last record.
+        """Run the stream. Each yielded value is one of these:
 
-        Two other values may be yielded: b"" lets other requests run, and a list of revision keys
-        names records to preload from disk. Only the last response has `more`, `count` and the
-        header (S3). The header has the store's revision at the start of the stream.
+        - An encoded response. Its records, without the last one, have at most `bytes_max()` bytes.
+        - b"": the caller should let other requests run.
+        - A list of revision keys: the caller should preload these records from disk.
+
+        Only the last response has `more`, `count` and the header (S3). The header has the store's
+        revision at the start of the stream.
 
         Raises `Compacted` if the stream's revision is compacted meanwhile."""
         return _chunks(self._store, self._query, self._header, self.sorted_keys, bytes_max)
@@ -94,7 +95,7 @@ def _chunks(
         answer = sorted_keys.answer
         revisions = sorted_keys.revisions
     else:
-        answer = Answer()
+        answer = PartialResponse()
         revisions = []
         key = query.key
         for _ in count(store, query, answer):
@@ -128,6 +129,7 @@ def _chunks(
         chunk_keys = len(records)  # fewer if they are large
         del revisions[:chunk_keys]
         keys_left -= chunk_keys
+        # Adapt the number of keys for the next chunk to the size of this chunk.
         chunk_bytes = sum(map(len, range_kvs_parts(records)))
         if chunk_bytes < min(REQUEST_BYTES_MAX // 2, chunk_bytes_max):
             chunk_keys = min(chunk_keys * 2, store.limits.chunk_keys_max)

@@ -1,8 +1,12 @@
-"""Revision keys: how a revision (main, sub) is written on disk and ordered in memory.
+"""Encodes revisions as *revision keys*, under which the backend stores puts and deletions.
 
-A revision key is main as 8 bytes big-endian, `_`, sub as 8 bytes big-endian, and `t` behind it for
-a tombstone (spec/kv.md X1). Revision keys compare as bytes in the order of their revisions, so
-nothing has to decode them to compare them.
+A revision has two parts. *main* is the revision that clients see. *sub* numbers the changes within
+one main revision, from 0. The format is etcd's (spec/kv.md X1):
+
+    put                     main (8 bytes, big-endian)   "_"   sub (8 bytes, big-endian)
+    deletion (tombstone)    the same, followed by "t"
+
+Revision keys sort as bytes in the order of their revisions, so comparing them needs no decoding.
 """
 
 from __future__ import annotations
@@ -17,12 +21,12 @@ TOMBSTONE_LENGTH: Final = PUT_LENGTH + 1
 FIRST: Final = b""
 """A bound below every revision key."""
 
-_SHORT_SUBS: Final = [b"_" + sub.to_bytes(8) for sub in range(256)]
-SUB_ZERO: Final = _SHORT_SUBS[0]
+_ENCODED_SUBS: Final = [b"_" + sub.to_bytes(8) for sub in range(256)]
+SUB_ZERO: Final = _ENCODED_SUBS[0]
 
 
 def revision_key(main: int, sub: int) -> RevisionKey:
-    suffix = _SHORT_SUBS[sub] if sub < 256 else b"_" + sub.to_bytes(8)
+    suffix = _ENCODED_SUBS[sub] if sub < 256 else b"_" + sub.to_bytes(8)
     return main.to_bytes(8) + suffix
 
 

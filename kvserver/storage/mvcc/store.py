@@ -4,8 +4,12 @@ The store is used only on the event loop. A write only changes memory; the flush
 changes later. A write either succeeds, or raises a `RequestError` before it changes anything
 (spec/kv.md §4 step 9).
 
-Results are `(revision for the header, response body without its header)`. The result of a write has
-no previous values. If a client waits for them, txn_response.py reads them afterwards."""
+Each change of a key has a revision (`main`, `sub`): `main` is the revision that clients see, and
+`sub` numbers the changes within it. A *large deletion* (`LongDelete`) deletes so many keys that
+they are removed from the key index later, in steps.
+
+A `Result` is `(revision for the header, encoded response without its header)`. It never includes
+previous values. If a client asks for them with `prev_kv`, txn_response.py reads them afterwards."""
 
 from __future__ import annotations
 
@@ -146,9 +150,10 @@ class Store:
     # Writes
 
     def put(self, request: rpc_pb2.PutRequest | PlainPut) -> Result:
-        """Apply a Put at a new revision. Raises `LeaseNotFound` or `KeyNotFound`."""
+        """Apply a Put at a new revision. Raises `LeaseNotFound` for an unknown lease, and
+        `KeyNotFound` if `ignore_value` or `ignore_lease` is set for a key that doesn't exist."""
         main = self.revision + 1
-        if isinstance(request, PlainPut):  # hot
+        if isinstance(request, PlainPut):  # the common case
             if request.lease and not self.lessor.exists(request.lease):
                 raise LeaseNotFound
             self.write_put(request.key, request.value, request.lease, main, 0)
@@ -173,7 +178,8 @@ class Store:
         return delete_response(1)
 
     def lease_revoke_keys(self, keys: list[bytes]) -> int:
-        """Delete the keys of a revoked lease, given in ascending order, at one revision."""
+        """Delete the keys of a revoked lease at one revision, and return the store's revision.
+        `keys` must be in ascending order."""
         live = self.still_attached(keys)
         if live:
             self.revision += 1
@@ -182,7 +188,10 @@ class Store:
 
     def compact(self, revision: int) -> CompactionJob:
         """Compact to `revision`, so that reads below it fail (Z1, Z2). Return the job that removes
-        the records which are no longer needed. Raises `Compacted` or `FutureRev`."""
+        the records which are no longer needed.
+
+        Raises `Compacted` unless `revision` is above the compact revision, and `FutureRev` if it
+        doesn't exist yet."""
         if revision <= self.compact_revision:
             raise Compacted
         if revision > self.revision:
@@ -239,7 +248,7 @@ class Store:
         counters = self.counters
         counters.puts += 1
         counters.put_bytes += len(record)
-        # tuple.__new__ saves the generated constructor's argument handling, a tenth of a put.
+        # Calling `tuple.__new__` instead of `Event(...)` saves a tenth of the time of a put.
         self._events.append(_new_event(Event, (key, record, False, is_create, main, sub)))
 
     def _write_delete(self, key: bytes, main: int, sub: int) -> None:

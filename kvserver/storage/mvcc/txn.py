@@ -3,7 +3,7 @@
 A transaction runs in four passes, so that it can only fail before its first change:
 
 1. `Choice` evaluates the compares and chooses the branches (T9).
-2. `execute` checks the chosen operations (T10).
+2. `execute` checks that each chosen operation can succeed, e.g. that its lease exists (T10).
 3. `execute` makes their changes at one revision (T11).
 4. If a client is waiting, `TxnResponse` builds the response from the store's history."""
 
@@ -17,7 +17,7 @@ from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.compare import Comparer
 from kvserver.storage.mvcc.range_cursor import Cursor
-from kvserver.storage.mvcc.range_slices import Answer
+from kvserver.storage.mvcc.range_slices import PartialResponse
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.plain_requests import PlainTxn
 from kvserver.wire.responses import DELETE_OP, PUT_OP, RANGE_OP, TXN_SUCCEEDED, op_response
@@ -36,7 +36,10 @@ Python's recursion limit."""
 
 
 def run_plain_txn(store: Store, request: PlainTxn, *, is_awaited: bool = True) -> Result:
-    """Run Kubernetes' compare-and-swap, whose response has at most one record. Hot path. Raises
+    """Run a compare-and-swap of the form that Kubernetes sends: compare one key's mod revision,
+    then put or delete a key. If the compare fails, optionally get a key. Hot path.
+
+    `is_awaited` is False if no client waits for the response; the get is then skipped. Raises
     `LeaseNotFound` if the put names an unknown lease."""
     store.counters.txns += 1
     if store.index.mod_revision(request.compared) == request.mod_revision:
@@ -52,8 +55,9 @@ def run_plain_txn(store: Store, request: PlainTxn, *, is_awaited: bool = True) -
 
 
 class Choice(Cursor):
-    """Evaluates all compares of a transaction at the current revision, in steps. No compare sees
-    the transaction's own writes (T9). `path` is complete when `step` has returned True."""
+    """Chooses the branches of a transaction, by evaluating its compares at the current revision. No
+    compare sees the transaction's own writes (T9). Call `step` until it returns True; `path` then
+    lists the operations to execute."""
 
     def __init__(self, store: Store, request: rpc_pb2.TxnRequest) -> None:
         self.path: Path = []
@@ -67,7 +71,7 @@ class Choice(Cursor):
 
 
 def _choose(
-    store: Store, revision: int, request: rpc_pb2.TxnRequest, path: Path, answer: Answer
+    store: Store, revision: int, request: rpc_pb2.TxnRequest, path: Path, answer: PartialResponse
 ) -> Iterator[int]:
     comparer = Comparer(store, revision, answer)
     pending: Path = [(TXN, request)]  # a stack
@@ -76,7 +80,7 @@ def _choose(
         if kind != TXN:
             path.append((kind, operation))
             continue
-        # `[:]` makes a list. Iterating over a protobuf field itself ends with a slow exception.
+        # `[:]` copies the field to a list, which is faster to iterate over than a protobuf field.
         yield from comparer.evaluate(operation.compare[:])
         path.append((TXN, comparer.holds))
         pending.append((END, None))

@@ -20,15 +20,17 @@ STORE_PASSES_MAX: Final = 4
 """Together, the ranges of a transaction's compares and deletes may cover at most
 `STORE_PASSES_MAX * (keys in the store) + REPEATED_KEYS_MAX` keys."""
 RANGE_DELETES_FACTOR: Final = 8
+"""A transaction may have this many range deletes, multiplied by `--max-txn-ops`."""
 COPIES_FACTOR: Final = 2
-"""Multiplied by `--max-txn-ops`, these factors limit a transaction's range deletes and its puts
-with `ignore_value`. Their number is limited because their cost isn't known in advance: the data can
-change before the transaction is applied."""
+"""A transaction may have this many puts with `ignore_value`, multiplied by `--max-txn-ops`. Each
+such put *copies* the key's current value. A limit on their size isn't enough, because the values
+can grow before the transaction is applied."""
 
 
 def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> None:
     """Raise `TxnTooCostly` if a transaction compares, deletes or copies too much. The operations of
-    all branches count, because it isn't known yet which branches will run."""
+    all branches count, because it isn't known yet which branches will run. `ops_max` is the value
+    of `--max-txn-ops`."""
     compared: list[tuple[bytes, bytes]] = []
     deleted: list[tuple[bytes, bytes]] = []
     copied: set[bytes] = set()

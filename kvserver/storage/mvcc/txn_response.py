@@ -1,8 +1,9 @@
 """Builds the response of a write or a transaction after it has been executed, in steps.
 
-Each operation reads the store's history at its own position in the transaction (spec/kv.md T11). So
-the size of a response never affects what is applied, and only the member with the waiting client
-builds the response."""
+Such a response can be large, because it may contain ranges and previous values. So applying a
+request only makes its changes. Afterwards, the member with the waiting client reads the response
+from the store's history. Each operation sees the changes of the earlier operations in its
+transaction, but not those of later operations (spec/kv.md T11)."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from kvserver.errors import ResponseTooLarge
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_cursor import LARGE_BYTES, Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
-from kvserver.storage.mvcc.range_slices import Answer, slices
+from kvserver.storage.mvcc.range_slices import PartialResponse, slices
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn import DELETE, END, PUT, RANGE, TXN, Choice, Path
 from kvserver.wire.responses import (
@@ -36,13 +37,14 @@ SMALL_BYTES: Final = 4 * 1024
 
 class TxnResponse(Cursor):
     """Builds the response of a write or transaction that was already executed, in steps. `step`
-    raises `ResponseTooLarge` if the response repeats too much data."""
+    raises `ResponseTooLarge` if overlapping reads return too many bytes more than once."""
 
     def __init__(
         self, store: Store, path: Path, changes: list[int], before: int, oldest: int
     ) -> None:
-        # `before` is the store's revision before the operations ran. `oldest` is the oldest
-        # revision that they may read.
+        # `path` lists the executed operations, and `changes[n]` is the number of changes made
+        # before `path[n]`. `before` is the store's revision before the operations ran. `oldest` is
+        # the oldest revision that they may read.
         super().__init__(store, oldest, partial(_respond, store, path, changes, before))
 
     def response(self, header: bytes) -> list[bytes]:
@@ -77,7 +79,7 @@ def conflict_response(store: Store, key: bytes) -> TxnResponse:
 
 
 def _respond(
-    store: Store, path: Path, changes: list[int], before: int, answer: Answer
+    store: Store, path: Path, changes: list[int], before: int, answer: PartialResponse
 ) -> Iterator[int]:
     """Encode the response into `answer.parts`. Yield the estimated microseconds of each piece.
 
@@ -166,8 +168,8 @@ class _RepeatedBytesLimit:
         """Count a read. Raises `ResponseTooLarge` if too many bytes are repeated."""
         if size_bytes <= SMALL_BYTES:
             return
-        shared = sum([size for earlier, size in self._reads if earlier.overlaps(query)])
-        self._repeated_bytes += min(size_bytes, shared)
+        overlapping_bytes = sum([size for earlier, size in self._reads if earlier.overlaps(query)])
+        self._repeated_bytes += min(size_bytes, overlapping_bytes)
         if self._repeated_bytes > self._bytes_max:
             raise ResponseTooLarge
         self._reads.append((query, size_bytes))

@@ -38,7 +38,8 @@ and as many compares. The limit exists because applying a transaction blocks the
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
-    """Validate a Range. Raises `EmptyKey` or `InvalidSortOption` (spec/kv.md R1)."""
+    """Raise `EmptyKey` if a Range has no key, and `InvalidSortOption` if its sort order or sort
+    target is unknown (spec/kv.md R1)."""
     if not request.key:
         raise EmptyKey
     if not 0 <= request.sort_order <= _DESCEND or not 0 <= request.sort_target <= _VALUE:
@@ -55,7 +56,8 @@ def check_range_stream(request: rpc_pb2.RangeRequest) -> None:
 
 
 def check_put(request: rpc_pb2.PutRequest) -> None:
-    """Validate a Put. Raises `EmptyKey`, `ValueProvided` or `LeaseProvided`."""
+    """Raise `EmptyKey` if a Put has no key, `ValueProvided` if it has both a value and
+    `ignore_value`, and `LeaseProvided` if it has both a lease and `ignore_lease`."""
     if not request.key:
         raise EmptyKey
     if request.ignore_value and request.value:
@@ -65,7 +67,7 @@ def check_put(request: rpc_pb2.PutRequest) -> None:
 
 
 def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
-    """Validate a DeleteRange. Raises `EmptyKey`."""
+    """Raise `EmptyKey` if a DeleteRange has no key."""
     if not request.key:
         raise EmptyKey
 
@@ -93,8 +95,8 @@ def txn_parsed_bytes(request: rpc_pb2.TxnRequest) -> int:
 
 
 def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:
-    """Whether a read-only transaction may be answered from local state (T7). True if it has no
-    operations."""
+    """Whether a read-only transaction may be answered from local state. That is the case if all its
+    operations are serializable Ranges, or if it has no operations (T7)."""
     return all(
         op.request_range.serializable for ops in (request.success, request.failure) for op in ops
     )
@@ -109,9 +111,9 @@ class _TxnValidator:
         self._ops_max = ops_max
         self._ops_left = ops_max
         self._compares_left = ops_max
-        self._deleted_from: list[bytes] = []
-        """The start keys of the Txn's open-ended deletes that could run before the operation being
-        checked."""
+        self._open_delete_starts: list[bytes] = []
+        """The start keys of the open-ended deletes (`--from-key`) that could run before the
+        operation being checked."""
 
     def validate(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
         """Validate a Txn that may have `budget` compares, and `budget` operations in each branch.
@@ -132,15 +134,15 @@ class _TxnValidator:
         for compare in compares[:]:  # iterating over a list is faster than over a protobuf field
             if not compare.key:
                 raise EmptyKey
-        earlier = len(self._deleted_from)
+        earlier_count = len(self._open_delete_starts)
         for op in success[:]:
             self._validate_op(op, budget - count)
         # Only one branch runs, so the deletes of `success` don't affect the puts of `failure`.
-        on_success = self._deleted_from[earlier:]
-        del self._deleted_from[earlier:]
+        success_starts = self._open_delete_starts[earlier_count:]
+        del self._open_delete_starts[earlier_count:]
         for op in failure[:]:
             self._validate_op(op, budget - count)
-        self._deleted_from += on_success
+        self._open_delete_starts += success_starts
 
     def _validate_put(self, put: rpc_pb2.PutRequest) -> None:
         """Validate a put in a Txn.
@@ -149,7 +151,7 @@ class _TxnValidator:
         open-ended delete in the Txn could remove its key. Such a Txn passes the duplicate-key check
         (T4), but would crash etcd members."""
         check_put(put)
-        deleted = self._deleted_from
+        deleted = self._open_delete_starts
         if deleted and (put.ignore_value or put.ignore_lease) and put.key >= min(deleted):
             raise KeyNotFound
 
@@ -164,7 +166,7 @@ class _TxnValidator:
             delete = op.request_delete_range
             check_delete(delete)
             if delete.range_end == b"\0":
-                self._deleted_from.append(delete.key)
+                self._open_delete_starts.append(delete.key)
         elif kind == "request_txn":
             self.validate(op.request_txn, budget)
             return
@@ -201,7 +203,9 @@ class KeyRanges:
 
 def _check_duplicate_keys(ops: Ops) -> tuple[set[bytes], KeyRanges]:
     """Return the keys that the operations may put and the intervals that they may delete. Raises
-    `DuplicateKey` if they change a key twice. The order of the checks follows T4 exactly."""
+    `DuplicateKey` if a key is put twice, or both put and deleted.
+
+    Don't reorder the checks: their order decides which transactions pass, and is etcd's (T4)."""
     direct_puts: list[bytes] = []
     deleted = KeyRanges()
     children: list[rpc_pb2.TxnRequest] = []
@@ -229,8 +233,8 @@ def _check_duplicate_keys(ops: Ops) -> tuple[set[bytes], KeyRanges]:
 
 
 def _deleted_by(request: rpc_pb2.DeleteRangeRequest) -> Interval:
-    """Return the key range that a delete covers, for finding keys that a Txn changes twice. A
-    delete without an upper bound counts as an empty range (T4)."""
+    """Return the key range that a delete covers, for finding keys that a Txn changes twice. As
+    in etcd, a delete without an upper bound counts as an empty range (T4)."""
     key = request.key
     return key, request.range_end or key + b"\0"
 

@@ -424,6 +424,6 @@ def test_last_keys_of_a_past_revision_are_found_without_keeping_the_others() -> 
         kv_store.put(b"k%03d" % number)
     query = RangeQuery(Range(**ALL, limit=2, sort_order=DESCEND), 101)
     revisions: list[bytes] = []
-    for _ in range_slices.select(kv_store.store, query, revisions, range_slices.Answer()):
+    for _ in range_slices.select(kv_store.store, query, revisions, range_slices.PartialResponse()):
         assert len(revisions) <= 13
     assert revisions == [revision_key(101, 0), revision_key(100, 0)]
