@@ -1,7 +1,11 @@
 """Sends the watch events of a request that deletes very many keys, without blocking the event loop.
 
-While `LongRevision` encodes the events, each affected stream queues its later responses, so that
-they don't overtake the deletion's events."""
+Encoding these events takes many steps, and newer revisions are applied meanwhile. To keep the
+responses of each stream in order:
+
+1. Each affected stream gets a `ResponseQueue`, with a placeholder for the deletion's response.
+2. While `LongRevision` encodes the events, newer responses are queued behind the placeholder.
+3. When all events are encoded, the queued responses are sent, and the queue is removed."""
 
 from __future__ import annotations
 
@@ -27,7 +31,8 @@ class DeletionResponse(NamedTuple):
 
 
 class ResponseQueue:
-    """Queues a watch stream's responses while the events of a large deletion are being encoded."""
+    """Queues a watch stream's responses while the events of a large deletion are being encoded. It
+    implements `Sink`, so that it can replace the stream's `output` during that time."""
 
     def __init__(self, output: Sink, fragment_bytes: int, limits: WorkLimits) -> None:
         self._deletions_max = limits.queued_deletions_max
@@ -37,6 +42,7 @@ class ResponseQueue:
         self._fragment_bytes = fragment_bytes
         self._bytes = 0
         self._revisions: set[int] = set()
+        """One revision for each queued deletion, to count the deletions."""
 
     @property
     def writable(self) -> bool:
@@ -72,6 +78,7 @@ class ResponseQueue:
     def drop_events(self, watcher: Watcher) -> None:
         """Remove the queued events and progress notifications of a failed watcher. Sending them
         would hide that earlier events are missing."""
+        # If the client has cancelled the watcher, a new watcher may have the same ID.
         owns_id = watcher.stream.watchers.get(watcher.id) is watcher
         queued = self.responses
         self.responses = deque()

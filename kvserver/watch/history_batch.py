@@ -1,4 +1,8 @@
-"""A batch of past events, read from the store once for all watchers that are catching up."""
+"""Reads a batch of past events from the store, and builds watch responses from it.
+
+A watcher needs past events if it starts at an old revision, or has fallen behind. A batch has the
+events of all keys for consecutive revisions, so one read serves many watchers. An event's
+*position* is its index in the batch."""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class HistoryBatch:
         self._limits = limits
         self._events: list[Event] = []
         self._revisions: list[int] = []
-        self._positions: dict[bytes, list[int]] = {}
+        self._positions_by_key: dict[bytes, list[int]] = {}
         self._keys: list[bytes] = []
         self._encoded = EncodedEvents(self._events, history)
         self._positions_by_range: dict[tuple[bytes, bytes], list[int]] = {}
@@ -73,7 +77,7 @@ class HistoryBatch:
 
     def _add(self, events: Sequence[Event]) -> None:
         for event in events:
-            self._positions.setdefault(event.key, []).append(len(self._events))
+            self._positions_by_key.setdefault(event.key, []).append(len(self._events))
             self._events.append(event)
             self._revisions.append(event.main)
             self._bytes += len(event.kv)
@@ -81,7 +85,7 @@ class HistoryBatch:
     def _complete(self, last: int) -> None:
         self.last = last
         self.is_complete = True
-        self._keys = sorted(self._positions)
+        self._keys = sorted(self._positions_by_key)
 
     def can_serve(self, watcher: Watcher) -> bool:
         return self.is_complete and self.first <= watcher.next_revision <= self.last
@@ -97,6 +101,7 @@ class HistoryBatch:
         next_revision = self.last + 1
         stop = bisect_left(positions, bisect_left(revisions, next_revision))
         is_full = False
+        # Stop at the first event that would exceed the limit on the number of revisions.
         if stop - begin > WATCH_CATCH_UP_REVISIONS_MAX:
             revision_count = 0
             previous_main = 0
@@ -128,7 +133,7 @@ class HistoryBatch:
         it larger than `bytes_max`, but always include one revision. `end` is the watcher's next
         revision if all events fit."""
         if self._encoded.with_prev_bytes > 2 * self._limits.batch_bytes_max:
-            self._encoded = EncodedEvents(self._events, self._history)
+            self._encoded = EncodedEvents(self._events, self._history)  # frees the cache
         entries: list[bytes] = []
         size = 0
         revision = 0
@@ -147,14 +152,14 @@ class HistoryBatch:
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
         """Return the ascending positions of this batch's events whose key is in [key, end)."""
         if not end:
-            return self._positions.get(key, [])
+            return self._positions_by_key.get(key, [])
         positions = self._positions_by_range.get((key, end))
         if positions is None:
             low = bisect_left(self._keys, key)
             high = len(self._keys) if end == NUL else bisect_left(self._keys, end)
             positions = []
             for changed_key in self._keys[low:high]:
-                positions.extend(self._positions[changed_key])
+                positions.extend(self._positions_by_key[changed_key])
             positions.sort()
             if len(self._positions_by_range) < SHARED_RANGES_MAX:
                 self._positions_by_range[key, end] = positions

@@ -1,7 +1,11 @@
 """`WatchHub`, which distributes events to all watchers of this member.
 
-The hub receives each applied revision once, in order, and sends its events to the synced watchers.
-Other watchers catch up by reading the store, in `step`.
+How a watcher gets its events depends on its *phase*:
+
+- A *synced* watcher has all events so far. `notify` sends it each newly applied revision.
+- An *unsynced* watcher is behind, e.g. because it starts at an old revision. `step` sends it past
+  events from the store. While its stream is full, the watcher is *blocked* and gets no events.
+- A *future* watcher waits until the store reaches its start revision.
 
 Each watcher gets each event once and in order. A revision is never split over responses, and a
 progress response comes after all events up to its revision (spec/watch.md V3-V8, W12). If events
@@ -123,7 +127,7 @@ class WatchHub:
 
         `deleted` contains the deleted keys as sorted lists. `events` contains the revision's other
         events. Later calls of `step` read all events from `deletion`, which stays readable after a
-        compaction. Until then, the affected streams queue their newer responses."""
+        compaction. The affected streams queue newer responses until these events are sent."""
         revision = deletion.revision
         self.notify(revision, ())
         put_keys = sorted([event.key for event in events if not event.is_delete])

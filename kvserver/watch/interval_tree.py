@@ -1,12 +1,12 @@
-"""An interval tree of half-open key ranges that finds all ranges containing a key.
+"""An interval tree of key ranges [start, end), to find all watched ranges that contain a key.
 
 The tree is a treap (a search tree that is balanced by random priorities), ordered by (start, end).
 Each node stores the greatest end in its subtree. A node's priority is Python's hash of its range,
-which clients can't predict. With a plain checksum, a client could choose ranges that turn the tree
-into a list. The tree's shape doesn't influence the results or their order.
+which clients can't predict. Otherwise a client could choose ranges that make the tree unbalanced
+and slow. The tree's shape doesn't influence the results or their order.
 
 An end is a key, or None for a range without end. Expected cost: insert and remove O(log n), look-up
-O(log n + found).
+O(log n + number of results).
 """
 
 from __future__ import annotations

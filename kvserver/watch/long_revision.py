@@ -1,4 +1,7 @@
-"""Reads and encodes the watch events of a very large revision in small steps."""
+"""Reads and encodes the watch events of a very large revision, such as a deletion of many keys.
+
+A watcher must get all its events of one revision in one response. Encoding them at once would block
+the event loop, so the responses are built in short steps, and sent when they are complete."""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
 MATCHES_PER_STEP_MAX = 20_000
-"""The limit for one step on the number of events multiplied by the number of watched ranges. With
-many ranges, a step reads fewer events."""
+"""The limit on (events read in one step) * (watched ranges). With many ranges, a step reads fewer
+events."""
 
 
 class LongRevision:
@@ -34,13 +37,13 @@ class LongRevision:
         self._next_sub = 0
         self._step_events = limits.revision_step_events
         self._joined_bytes_max = fragment_bytes // 16
-        """The maximum size to which encoded events are concatenated. A response can be fragmented
-        only between such concatenations."""
-        self._watchers = SyncedWatchers()
+        """Encoded events are concatenated into byte strings of at most this size. The size is far
+        below `fragment_bytes`, because a response can be split only between two byte strings."""
+        self._watchers_by_range = SyncedWatchers()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """The responses being built, by the watchers' key range and options."""
         for watcher in self.watchers:
-            self._watchers.add(watcher)
+            self._watchers_by_range.add(watcher)
             response = CachedResponse([], revision + 1)
             response.is_complete = False
             self._responses[watcher.key, watcher.end, watcher.options] = response
@@ -54,7 +57,7 @@ class LongRevision:
         encoded = EncodedEvents(events, self._history)
         count = len(events)
         joined: dict[bytes, bytes] = {}
-        for group, positions in (self._watchers.match(events) or {}).items():
+        for group, positions in (self._watchers_by_range.match(events) or {}).items():
             for options in group.by_options:
                 entries = encoded.select(positions, options)
                 response = self._responses[group.key, group.end, options]
@@ -69,13 +72,13 @@ class LongRevision:
                 response.is_complete = True
         return count
 
-    def _join(self, entries: list[bytes], known: dict[bytes, bytes]) -> list[bytes]:
+    def _join(self, entries: list[bytes], cache: dict[bytes, bytes]) -> list[bytes]:
         """Concatenate small encoded events, because very many small objects are slow to send and
-        free. `known` caches the results, so that watchers of overlapping ranges share them."""
+        free. `cache` caches the results, so that watchers of overlapping ranges share them."""
         if not 0 < sum(map(len, entries)) <= self._joined_bytes_max:
             return entries
         joined = b"".join(entries)
-        return [known.setdefault(joined, joined)]
+        return [cache.setdefault(joined, joined)]
 
     def can_serve(self, watcher: Watcher) -> bool:
         return (

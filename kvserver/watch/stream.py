@@ -1,4 +1,7 @@
-"""Handles the requests of a watch stream (spec/watch.md §1)."""
+"""Handles the requests of a watch stream: create, cancel and progress (spec/watch.md §1).
+
+One gRPC stream can carry many watchers, each with its own watch ID. `WatchHub` sends their events.
+A watcher is *synced* if it has received all events up to the current revision."""
 
 from __future__ import annotations
 

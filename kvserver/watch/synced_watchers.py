@@ -1,9 +1,11 @@
-"""An index that finds the synced watchers of a key. A watcher is synced if it has received all past
-events.
+"""Finds the watchers that must get an event for a key. The hub uses this index for its *synced*
+watchers, which have received all past events.
 
-Watchers of the same key range form a group. Groups for single keys are stored in a dict. Nearly all
-other groups watch a prefix. They are stored in a second dict, which is searched once for each
-prefix length in use. The remaining groups are stored in an interval tree.
+Watchers of the same key range form a *group*. Where a group is stored depends on its range:
+
+- A single key: in a dict.
+- A prefix: in a second dict, which is searched once for each length of a watched prefix.
+- Any other range (rare): in an interval tree.
 """
 
 from __future__ import annotations
@@ -33,9 +35,17 @@ class WatcherGroup:
 
 
 class SyncedWatchers:
-    """An index of the synced (up-to-date) watchers by key range. Used only by `WatchHub`."""
+    """An index of the synced (up-to-date) watchers by key range."""
 
-    __slots__ = ("_keys", "_length_counts", "_lengths", "_prefixes", "_ranges", "_tree", "size")
+    __slots__ = (
+        "_keys",
+        "_length_counts",
+        "_prefix_lengths",
+        "_prefixes",
+        "_ranges",
+        "_tree",
+        "size",
+    )
 
     def __init__(self) -> None:
         self.size = 0
@@ -43,7 +53,7 @@ class SyncedWatchers:
         self._ranges: dict[tuple[bytes, bytes], WatcherGroup] = {}
         self._prefixes: dict[bytes, WatcherGroup] = {}
         self._length_counts: dict[int, int] = {}
-        self._lengths: tuple[int, ...] = ()
+        self._prefix_lengths: tuple[int, ...] = ()
         self._tree: IntervalTree[WatcherGroup] = IntervalTree()
 
     def add(self, watcher: Watcher) -> None:
@@ -116,7 +126,7 @@ class SyncedWatchers:
         event."""
         group = self._keys.get(key)
         groups = [] if group is None else [group]
-        for length in self._lengths:
+        for length in self._prefix_lengths:
             group = self._prefixes.get(key[:length])
             # If the key is shorter than `length`, the lookup can find a shorter prefix again.
             if group is not None and len(group.key) == length:
@@ -134,7 +144,7 @@ class SyncedWatchers:
             return
         self._prefixes[group.key] = group
         self._length_counts[length] = self._length_counts.get(length, 0) + 1
-        self._lengths = tuple(self._length_counts)
+        self._prefix_lengths = tuple(self._length_counts)
 
     def _remove_range(self, group: WatcherGroup) -> None:
         del self._ranges[group.key, group.end]
@@ -146,7 +156,7 @@ class SyncedWatchers:
         self._length_counts[length] -= 1
         if self._length_counts[length] == 0:
             del self._length_counts[length]
-            self._lengths = tuple(self._length_counts)
+            self._prefix_lengths = tuple(self._length_counts)
 
 
 def is_prefix_range(key: bytes, end: bytes) -> bool:

@@ -4,8 +4,8 @@ Past events are read in batches. A batch serves all watchers whose next revision
 kinds of batch take turns:
 
 - A batch for the watcher that has waited longest, so that no watcher starves.
-- A batch of the sweep. The sweep reads the history in ascending order, so that watchers with
-  different start revisions don't each read the history again.
+- The next batch of the *sweep*: one pass through the history, from the oldest needed revision to
+  the newest. Watchers join the sweep when it reaches their revision, and then share its reads.
 - A batch of recent revisions, so that watchers that are only slightly behind catch up quickly.
   While there are such watchers, every second batch is of this kind.
 
@@ -68,8 +68,8 @@ class UnsyncedWatchers:
         self._sweep_first = self._sweep_last = 0
         """The first and the last revision that the current sweep still has to read."""
         self._recent_cost = self._recent_events = 0
-        """The cost of the responses sent, and the number of events read. Each new batch halves both
-        numbers, so that recent batches count most."""
+        """The inputs of `microseconds_per_event`: the cost of the responses sent, and the number of
+        events read. Each new batch halves both numbers, so that the latest batches count most."""
 
     @property
     def microseconds_per_event(self) -> int:
@@ -170,6 +170,7 @@ class UnsyncedWatchers:
         assert batch is not None and batch.can_serve(watcher)
         response = self._response(watcher, batch)
         size = sum(map(len, response.entries))
+        # `response.header` is set when the response is first sent.
         events_per_microsecond = CACHED_EVENTS_PER_MICROSECOND if response.header else 1
         cost = (
             SEND_RESPONSE_MICROSECONDS
@@ -178,8 +179,9 @@ class UnsyncedWatchers:
         )
         self._recent_cost += cost
         self._served_bytes += size
-        # Put the last revision that the response covers in its header, because etcd's gRPC proxy
-        # assumes that it has all events up to the header's revision.
+        # etcd's gRPC proxy assumes that it has all events up to the header's revision. So the
+        # header gets the last revision that the response covers. The exception is a response that
+        # has reached the limit on revisions (`is_full`): it gets the current revision.
         if not response.is_full:
             revision = response.next_revision - 1
         if response.entries and not response.send(watcher, header(revision), self._fragment_bytes):

@@ -15,7 +15,9 @@ NO_DELETE: Final = 4
 """Bit flags of `Watcher.options`, which hold the filters and options of the create request."""
 
 NUL: Final = b"\x00"
+"""The smallest key. As a range end, it means that the range has no upper bound."""
 BEFORE_SEND: Final = "beforeSendWatchResponse"
+"""The name of the failpoint with which tests delay watch responses."""
 
 
 class Sink(Protocol):
@@ -47,7 +49,7 @@ class Phase(IntEnum):
     SYNCED = 0  # has everything up to the hub's revision; gets each revision when it is applied
     UNSYNCED = 1  # reads the store from `next_revision`, or waits for room in its stream
     FUTURE = 2  # its start_revision lies ahead (spec/watch.md W5)
-    CANCELED = 3  # has ended; after a compaction, its ID is taken until the client cancels (W10)
+    CANCELED = 3  # gets no events; its ID may stay reserved until the client cancels it (W10)
 
 
 class Watcher:
