@@ -1,4 +1,8 @@
-"""Decides when the remaining time of long leases is written to the log (spec/lease.md §9)."""
+"""Schedules lease checkpoints (spec/lease.md §9).
+
+Only the leader knows when a lease expires, so a new leader normally restarts each lease with its
+full TTL. A long lease might then never expire. A *checkpoint* prevents this: it writes the lease's
+remaining time to the raft log, and a new leader continues from that time."""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ from math import ceil
 from kvserver.lease.lease import Lease
 
 INTERVAL_SECONDS = 300.0
+"""The time between two checkpoints of a lease. Shorter leases get no checkpoints."""
 
 
 class Checkpoints:

@@ -1,8 +1,12 @@
-"""A heap of lease deadlines, with lazy deletion.
+"""Finds the expired leases, using a heap that is ordered by deadline.
 
-Renewing a lease changes only the lease's own deadline, not the heap. When its old heap entry comes
-up, the lease is queued again with the new deadline. A heap entry is discarded if its lease is gone
-or if its time differs from the lease's `queued_at`."""
+To keep renewals and revocations cheap, they don't update the lease's heap entry. Instead, each
+entry is checked when its time has come:
+
+- If the lease is gone, or has a newer entry (see `Lease.queued_at`), the entry is *outdated* and is
+  dropped.
+- If the lease was renewed, it is queued again with its new deadline.
+- Otherwise the lease has expired."""
 
 from __future__ import annotations
 
@@ -77,19 +81,19 @@ def spread(times: list[tuple[float, int]], per_second: int) -> list[tuple[float,
     `times` is a sorted list of (expiry, lease ID). No expiry becomes earlier."""
     spread_times = []
     # The current window of time, and the number of expiries in it.
-    begin = 0.0
+    window_start = 0.0
     if times:
-        begin, _ = times[0]
-    until = begin
+        window_start, _ = times[0]
+    window_end = window_start
     count = 0
     for when, lease_id in times:
-        if when > until:
-            begin = when
-            until = when + 1.0
+        if when > window_end:
+            window_start = when
+            window_end = when + 1.0
             count = 0
         count += 1
         if count > per_second:
-            when = max(when, begin + count / per_second)
-            until = max(until, when)
+            when = max(when, window_start + count / per_second)
+            window_end = max(window_end, when)
         spread_times.append((when, lease_id))
     return spread_times

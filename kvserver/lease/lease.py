@@ -9,12 +9,13 @@ from sortedcontainers import SortedList
 
 
 class Lease:
-    """A lease and its keys. Used only on the event loop.
+    """A lease and its keys. Used only on the event loop. All times are from the monotonic clock.
 
-    `deadline` is a monotonic time, and infinite except on the leader. `queued_at` is the deadline
-    under which the lease is in the expiry heap, which may be older. `remaining_seconds` is the TTL
-    left at the last checkpoint, or 0 without a checkpoint. `seen_at` is when this member applied
-    the grant or last forwarded a successful renewal."""
+    - `deadline`: when the lease expires. Only the leader knows this; elsewhere it is infinite.
+    - `queued_at`: when the leader next checks whether the lease has expired.
+    - `remaining_seconds`: the remaining time that was last saved in the raft log (a *checkpoint*),
+      or 0 if none is saved.
+    - `seen_at`: when this member applied the grant, or last forwarded a successful renewal."""
 
     __slots__ = ("_keys", "deadline", "queued_at", "remaining_seconds", "seen_at", "ttl_seconds")
 

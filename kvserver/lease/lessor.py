@@ -1,9 +1,13 @@
-"""The lessor: leases, their keys and, on the leader, their deadlines (spec/lease.md).
+"""Manages leases, their keys and, on the leader, their deadlines (spec/lease.md).
 
-Grants, revocations and checkpoints come from the log and are the same on all members. Deadlines
-aren't replicated: only the primary (the leader) has them. The lessor doesn't remove expired leases
-itself. The leader gets them from `take_due` and proposes to revoke them. A lease and its keys
-remain until that revocation is applied, but the lease can't be renewed (spec/lease.md K4).
+All members apply grants, revocations and *checkpoints* (saved remaining TTLs) from the raft log.
+Deadlines aren't replicated: only the leader's lessor, called the *primary*, has them.
+
+A lease expires in three steps:
+
+1. Its deadline passes. The lease can no longer be renewed (spec/lease.md K4).
+2. The leader gets the lease's ID from `take_due`, and proposes to revoke it.
+3. Each member applies the revocation, which removes the lease and its keys.
 
 Used only on the event loop. The lessor reads no clock: `now` is a monotonic time in seconds."""
 
@@ -32,7 +36,8 @@ three quarters of the maximum revocation rate (spec/lease.md P2)."""
 
 
 def ttl_seconds_min(election_ticks: int, heartbeat_seconds: float) -> int:
-    """Return the shortest TTL that outlasts an election (spec/lease.md G4)."""
+    """Return the minimum TTL of a lease: 1.5 election timeouts, so that the lease outlasts an
+    election (spec/lease.md G4)."""
     beats = 3 * election_ticks // 2
     # Round first, so that a floating-point error doesn't add a whole second.
     return ceil(round(beats * heartbeat_seconds, 6))
@@ -70,8 +75,9 @@ class Lessor:
     # -- changes that come from the log
 
     def grant(self, lease_id: int, ttl_seconds: int, now: float) -> int:
-        """Create a lease and return the granted TTL (spec/lease.md G3, G4). Raises
-        `LeaseTTLTooLarge` or `LeaseExist`."""
+        """Create a lease and return the granted TTL, which is at least `ttl_min` (spec/lease.md G3,
+        G4). Raises `LeaseTTLTooLarge` above the maximum TTL, and `LeaseExist` if the ID is in
+        use."""
         if ttl_seconds > LEASE_TTL_SECONDS_MAX:
             raise LeaseTTLTooLarge
         if lease_id in self._leases:
@@ -175,11 +181,14 @@ class Lessor:
     # -- the primary's side
 
     def renew(self, lease_id: int, now: float) -> int | None:
-        """Reset a lease to its full TTL and return the TTL, or 0 if there is no such lease.
+        """Reset a lease to its full TTL (spec/lease.md K4, K10). The result is:
 
-        Return None without renewing if the lease has expired. Also return None if a remaining TTL
-        was saved or proposed (a checkpoint), which must first be cleared through raft
-        (spec/lease.md K4, K10). Raises `NotPrimary` unless this member is the leader."""
+        - The TTL, if the lease was renewed.
+        - 0, if there is no such lease.
+        - None, if the lease has expired, or has a saved or proposed checkpoint. The caller must
+          clear a checkpoint through raft before it tries again.
+
+        Raises `NotPrimary` unless this member is the leader."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)
