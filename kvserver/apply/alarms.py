@@ -51,7 +51,8 @@ class Alarms:
         return [pair]
 
     def deactivate(self, member: int, kind: int) -> list[tuple[int, int]]:
-        """Deactivate the alarm with exactly this member and type; there are no wildcards."""
+        """Deactivate the alarm with exactly this member and type; there are no wildcards. Return a
+        list with its (member, type) pair, or an empty list if the alarm wasn't active."""
         pair = (member, kind)
         if pair not in self._pairs:
             return []

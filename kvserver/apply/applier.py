@@ -1,4 +1,5 @@
-"""Applies committed commands to the store, leases, alarms and membership.
+"""Applies *commands*, the requests in committed raft entries, to the store, leases, alarms and
+membership.
 
 A command changes nothing until it has passed all checks. They run in a fixed order (spec/kv.md §4
 step 9): the CORRUPT alarm, the NOSPACE alarm, the user's permission, and the rules of the operation
@@ -68,8 +69,8 @@ class Applier:
         """Whether a write was applied although the backend is full. The member then activates the
         NOSPACE alarm."""
         self.is_quota_suspended = False
-        """Whether the quota is ignored, because the member replays old entries or reclaims space.
-        Its backend may then be larger than the cluster's data (`QuotaAlarm`)."""
+        """Whether the quota is ignored for now. `QuotaAlarm` sets this while the member replays old
+        entries or reclaims space, because the backend's size may then be misleadingly large."""
         self._backend = store.backend
         self.is_near_quota = True
         self._on_compaction = on_compaction
@@ -105,9 +106,10 @@ class Applier:
 
         Raises `RequestError` if the command is rejected.
 
-        For a transaction other than a `PlainTxn`, the returned body is empty; `txn_response` builds
-        it later from `choice`. This call evaluates one more step of the compares in `choice`. If
-        compares remain, it changes nothing and raises `ComparesUnfinished`."""
+        `choice` is only for transactions other than a `PlainTxn`. It evaluates their compares, one
+        step for each call. While compares remain, this method changes nothing and raises
+        `ComparesUnfinished`; call it again later. The body returned for such a transaction is
+        empty, and `txn_response` builds the response afterwards."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
             self._check_allowed(kind, request, identity)
         if kind is Kind.TXN:

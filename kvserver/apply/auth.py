@@ -1,10 +1,11 @@
-"""Applies auth operations, and checks the permissions for every operation when it is applied
-(spec/auth.md §3, §4).
+"""Applies auth operations, and checks permissions when a raft entry is applied (spec/auth.md §3,
+§4).
 
-Writes are checked with the identity in the entry's header, so that every member decides the same.
-etcd checks compactions, lease grants, alarms and member changes before it proposes them, and so
-does Keydeck. If Keydeck also rejected them when they are applied, its data would differ from that
-of etcd members.
+The user is taken from the entry's header, so that every member makes the same decision.
+
+Compactions, lease grants, alarms and member changes aren't checked here, but only before they are
+proposed. etcd does the same. In a mixed cluster, Keydeck must not reject an entry that etcd
+applies.
 """
 
 from __future__ import annotations
@@ -81,9 +82,11 @@ class AuthApplier:
             self.checker.permit_role_get(identity, request.role)
 
     def apply(self, kind: Kind, request: Any, index: int, now: float) -> bytes:
-        """Apply an auth operation and return the response body. `index` is the raft entry's index,
-        which is used to build simple auth tokens. Their TTL counts from `now`. Raises
-        `RequestError`."""
+        """Apply an auth operation and return the response body. Raises `RequestError` if the auth
+        store rejects the operation, e.g. for an unknown user.
+
+        Only a login uses `index` and `now`: a simple token contains the raft entry's `index`, and
+        its TTL counts from `now`."""
         if kind is Kind.AUTHENTICATE:
             token = self.store.authenticate(request.name, request.simple_token, index, now)
             return rpc_pb2.AuthenticateResponse(token=token).SerializeToString()
@@ -91,7 +94,7 @@ class AuthApplier:
 
     def answer(self, kind: Kind, request: Any, identity: Identity) -> bytes:
         """Authorize and run a read-only auth request without raft, and return the response body.
-        Raises `RequestError`."""
+        Raises `RequestError` if the permission is missing, or the user or role is unknown."""
         if self.store.is_enabled:
             self.authorize(kind, request, identity)
         return self._handlers[kind](request)

@@ -1,8 +1,11 @@
-"""Encodes and decodes commands, the payload of normal raft entries (spec/raft-wire.md §3).
+"""Encodes and decodes *commands*: the data of normal raft entries (spec/raft-wire.md §3). A command
+is one request, with a header that has its ID and its user.
 
-A client's request is re-encoded for the log, so that every member decodes it alike. Only simple
-requests that are already canonical are copied (wire/plain_requests.py). The proposing member
-applies the request that it has already parsed; other members decode the entry."""
+Protobuf parsers disagree about unusual encodings, but all members must decode an entry alike. So a
+client's request is encoded again for the log. Only a `PlainPut` or `PlainTxn` is copied unchanged,
+because its encoding is known to be the standard one.
+
+A *legacy* request has the format of etcd's v2 API, which etcd 3.5 and older write to the log."""
 
 from __future__ import annotations
 
@@ -96,7 +99,7 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     except DecodeError:
         return Kind.LEGACY, _decode_legacy(data, index), NOBODY
     if envelope.HasField("v2"):
-        return Kind.LEGACY, _checked_legacy(envelope.v2, index), NOBODY
+        return Kind.LEGACY, _validate_legacy(envelope.v2, index), NOBODY
     if not envelope.ID and not envelope.HasField("header"):
         raise FatalError(
             f"log entry {index} holds a request without an ID, which no member proposes; the "
@@ -113,10 +116,11 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
         except ValueError:
             raise FatalError(
                 f"log entry {index} holds operation {field.number} ({field.name}), which this "
-                "release cannot apply; start a release that knows it"
+                "release cannot apply; start a Keydeck release that supports this operation"
             ) from None
     raise FatalError(
-        f"log entry {index} holds no operation known to this release; start a release that knows it"
+        f"log entry {index} holds no operation known to this release; "
+        "start a Keydeck release that supports this entry"
     )
 
 
@@ -146,10 +150,10 @@ def _decode_legacy(data: bytes, index: int) -> legacy_pb2.Request:
         request = legacy_pb2.Request.FromString(data)
     except DecodeError:
         request = legacy_pb2.Request()
-    return _checked_legacy(request, index)
+    return _validate_legacy(request, index)
 
 
-def _checked_legacy(request: legacy_pb2.Request, index: int) -> legacy_pb2.Request:
+def _validate_legacy(request: legacy_pb2.Request, index: int) -> legacy_pb2.Request:
     if request.Method not in ("QGET", "SYNC", "PUT", "POST", "DELETE"):
         raise FatalError(
             f"log entry {index} is neither a command nor a legacy request; the log is damaged: "

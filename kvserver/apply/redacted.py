@@ -1,5 +1,5 @@
-"""Formats requests for the log. Values are replaced by their sizes, and passwords and all other
-details of users and roles are omitted (spec/observability.md §6)."""
+"""Formats requests for log messages. Values are replaced by their sizes, and passwords and all
+other details of users and roles are omitted (spec/observability.md §6)."""
 
 from __future__ import annotations
 
@@ -56,18 +56,18 @@ def _text_pieces(request: Message) -> Iterator[str]:
 
 def _without_value(request: Any, field: str) -> str:
     value = getattr(request, field)
-    kept = type(request)()
-    kept.CopyFrom(request)
-    kept.ClearField(field)
+    shortened = type(request)()
+    shortened.CopyFrom(request)
+    shortened.ClearField(field)
     size = f"{field}_size:{len(value)}"
-    return f"{_one_line_text(kept)} {size}".lstrip()
+    return f"{_one_line_text(shortened)} {size}".lstrip()
 
 
 def _one_line_text(request: Message) -> str:
     for field, value in request.ListFields():
         if isinstance(value, bytes | str) and len(value) > TEXT_CHARACTERS_MAX:
-            kept = type(request)()
-            kept.CopyFrom(request)
-            setattr(kept, field.name, value[:TEXT_CHARACTERS_MAX])
-            return _one_line_text(kept)
+            shortened = type(request)()
+            shortened.CopyFrom(request)
+            setattr(shortened, field.name, value[:TEXT_CHARACTERS_MAX])
+            return _one_line_text(shortened)
     return str(text_format.MessageToString(request, as_one_line=True)).strip()
