@@ -1,9 +1,12 @@
 """Decodes clients' requests and raft entries (spec/raft-wire.md §3.1).
 
-The protobuf library and the parsers of old and new etcd releases accept different inputs. A request
-is parsed only by the library, and its unknown fields are dropped, so every member can parse the
-entry made from it. An entry that an etcd member has proposed must be applied even if the library
-rejects it; `_merge` parses those, about twenty times as slowly."""
+The protobuf library and the parsers of different etcd releases don't accept the same inputs, but
+all members must be able to apply every entry. So there are two decoders:
+
+- `decode_request` is strict. It uses only the library, and drops unknown fields, so that every
+  member can parse the entry that is made from the request.
+- `decode_trusted` is lenient, because an entry that an etcd member has proposed must be applied. If
+  the library rejects the data, a parser in Python is used, which is about twenty times slower."""
 
 from __future__ import annotations
 
@@ -32,15 +35,15 @@ _NESTED_TXN_TAG: Final = b"\x22"
 
 
 def decode_request(kind: type[M], body: bytes) -> M:
-    """Decode a client's request and drop its unknown fields. Raises `DecodeError`, and `TooManyOps`
-    for a transaction with more than `TXN_DEPTH_MAX` levels."""
+    """Decode a client's request and drop its unknown fields. Raises `DecodeError` for invalid data,
+    and `TooManyOps` for a transaction with more than `TXN_DEPTH_MAX` levels."""
     request: M
-    # Each nested transaction needs a tag, so counting these bytes gives an upper bound of the
-    # depth. The tag starts with 0xA2 if it is padded to more than one byte.
+    # Check the depth only if it could be too large. Each nested transaction starts with the byte
+    # 0x22 (or 0xA2 if its tag is padded), so the number of these bytes limits the depth.
     if kind is rpc_pb2.TxnRequest and (
         body.count(_NESTED_TXN_TAG) + body.count(b"\xa2") >= TXN_DEPTH_MAX
     ):
-        request = _decode_shallow_txn(body)
+        request = _decode_txn_with_depth_limit(body)
     else:
         request = kind.FromString(body)
     request.DiscardUnknownFields()
@@ -53,7 +56,7 @@ def decode_request(kind: type[M], body: bytes) -> M:
     return request
 
 
-def _decode_shallow_txn(body: bytes) -> Any:
+def _decode_txn_with_depth_limit(body: bytes) -> Any:
     """Decode a transaction, or raise `TooManyOps` if it has more than `TXN_DEPTH_MAX` levels.
 
     The protobuf library has a higher depth limit. The transaction is wrapped in extra levels that
@@ -84,10 +87,10 @@ def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
         return kind.FromString(data), {}
     except DecodeError:
         message = kind()
-        return message, _merge(message, data)
+        return message, _parse_leniently(message, data)
 
 
-def _merge(message: Any, data: bytes) -> dict[str, str]:
+def _parse_leniently(message: Any, data: bytes) -> dict[str, str]:
     """Parse the protobuf bytes `data` into `message` in pure Python, skipping unknown fields.
     Return the string fields that aren't valid UTF-8."""
     invalid_strings: dict[str, str] = {}

@@ -26,8 +26,8 @@ WireField = tuple[int, int, Value]
 
 
 def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
-    """Return all fields of a message, in order. Raises `DecodeError` for invalid data and for
-    groups."""
+    """Return all fields of a message, in order. Raises `DecodeError` if the data is invalid, has
+    more than `fields_max` fields, or uses the obsolete protobuf type `group`."""
     fields = UnknownFieldSet(Empty.FromString(data))
     if len(fields) > fields_max:
         raise DecodeError(f"the message has too many fields; the limit is {fields_max}")
@@ -40,7 +40,7 @@ def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
 
 
 def parse_packed(data: bytes) -> list[int]:
-    """The numbers of a packed field. Raises `DecodeError`."""
+    """Decode the varints of a packed repeated field. Raises `DecodeError` for invalid data."""
     numbers = []
     at = 0
     while at < len(data):

@@ -31,9 +31,11 @@ class RequestHeaderEncoder:
         self._encoded_high_bits = b""
 
     def encode(self, request_id: int, username: str = "", auth_revision: int = 0) -> bytes:
-        """Encode a header with its tag (spec/auth.md §2). `request_id` must be at least 2^14, which
-        holds because IDs contain the time. Raises `PermissionDenied` if `username` isn't valid
-        UTF-8."""
+        """Encode a header with its tag (spec/auth.md §2). Raises `PermissionDenied` if `username`
+        isn't valid UTF-8.
+
+        `request_id` must be at least 2^14, because its lowest 14 bits and its other bits are
+        encoded separately. Real IDs are always that large, because they contain the time."""
         high = request_id >> 14
         if high != self._high_bits:
             self._high_bits = high

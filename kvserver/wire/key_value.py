@@ -1,6 +1,8 @@
 """Encodes and reads records: `mvccpb.KeyValue` messages as the backend stores them.
 
-Fields are in number order and defaults are omitted (spec/kv.md X1), so that HashKV equals etcd's.
+A record must have the same bytes as in etcd, because HashKV hashes them. So fields are written in
+the order of their numbers, and fields with a default value are omitted (spec/kv.md X1).
+
 Encoding by hand is six times as fast as with protobuf objects. A Range response is built by
 concatenating stored records, without decoding them.
 
@@ -129,7 +131,8 @@ def _after_key(record: bytes) -> int:
 
 
 def without_value(record: bytes, keeps_lease: bool) -> bytes:
-    """Return an encoded `KeyValue` without its value, for `keys_only` (spec/kv.md R11)."""
+    """Return an encoded `KeyValue` without its value, for `keys_only` (spec/kv.md R11). The lease
+    ID is removed too, unless `keeps_lease` is set."""
     numbers = _BETWEEN_KEY_AND_VALUE.match(record, _after_key(record))
     if numbers is None:
         kv = decode_kv(record)

@@ -4,8 +4,8 @@ These are puts and gets without options, Kubernetes' single-key transactions, an
 Avoiding protobuf objects saves up to a quarter of their CPU time. A decoder may reject any input as
 not plain; the caller then uses the protobuf library.
 
-A plain put or transaction is copied into the raft log, so its bytes must be exactly what protobuf
-would write."""
+The bytes of a plain put or transaction are copied into the raft log unchanged. So the decoders
+accept only the exact encoding that the protobuf library would write."""
 
 from __future__ import annotations
 
@@ -201,6 +201,7 @@ def _only_key(body: bytes) -> bytes:
 def _exact_varint(body: bytes, position: int, end: int) -> int:
     """Decode the varint that occupies exactly `body[position:end]`. Return -1 if those bytes are
     not one minimally encoded, non-negative varint."""
+    # Only negative numbers need ten bytes, and a final zero byte is padding.
     if end - position > 9 or (end - position > 1 and not body[end - 1]):
         return -1
     number = shift = 0

@@ -1,7 +1,9 @@
 """Fast encoders for Raft entries and the most frequent Raft messages (spec/raft-wire.md §1, §2).
 
-An entry takes about 0.5 µs, against 1.3 µs with a message object, and its bytes are shared by the
-messages to all followers. Zeros are left out, except in the hard state.
+Encoding an entry by hand takes about 0.5 µs, instead of 1.3 µs with the protobuf library. The
+encoded entry can also be reused in the messages to all followers.
+
+The byte literals are protobuf tags. Fields whose value is 0 are omitted, except in the hard state.
 """
 
 from __future__ import annotations

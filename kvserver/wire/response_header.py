@@ -1,7 +1,7 @@
 """Encodes response headers: field 1 of every response.
 
-The IDs never change and the term rarely does, so usually only the revision has to be encoded
-(spec/kv.md H1).
+The cluster ID and the member ID never change, and the term rarely does. Their encodings are cached,
+so usually only the revision has to be encoded (spec/kv.md H1).
 """
 
 from __future__ import annotations

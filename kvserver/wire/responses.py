@@ -1,6 +1,8 @@
-"""Encodes frequent responses, and those that contain stored `KeyValue` records, by hand.
+"""Encodes frequent responses without the protobuf library, for speed.
 
-A function without a `header` parameter returns only the fields after the response header."""
+A *record* is an encoded `KeyValue` from the backend, which is copied into the response unchanged.
+The byte literals are protobuf tags. Most functions omit the response header, which the caller puts
+in front of their result."""
 
 from __future__ import annotations
 
@@ -9,7 +11,8 @@ from typing import Final
 
 from kvserver.wire.varint import SHORT_VARINTS, length_delimited, number_field, varint
 
-_KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
+_KVS_PREFIXES: Final = [b"\x12" + length for length in SHORT_VARINTS]
+"""For each record size, the tag and the length that precede the record in `RangeResponse.kvs`."""
 
 RANGE_OP: Final = b"\x0a"
 """The protobuf tag of `ResponseOp.response_range`."""
@@ -31,7 +34,7 @@ def range_kvs_parts(records: list[bytes]) -> list[bytes]:
     # Assigning slices is three times as fast as a Python loop over the records.
     parts = records * 2
     try:
-        parts[::2] = map(_KVS_TAG.__getitem__, map(len, records))
+        parts[::2] = map(_KVS_PREFIXES.__getitem__, map(len, records))
     except IndexError:  # a long record
         parts[::2] = [b"\x12" + varint(len(record)) for record in records]
     parts[1::2] = records
@@ -53,12 +56,13 @@ def delete_response(deleted: int) -> bytes:
 
 
 def prev_kvs(records: Iterable[bytes]) -> bytes:
+    """Encode `records` as the field `DeleteRangeResponse.prev_kvs`."""
     return b"".join([length_delimited(b"\x1a", record) for record in records])
 
 
 def op_response(op: bytes, revision: int, response: bytes) -> bytes:
-    """Encode one element of `TxnResponse.responses`. Its header has only the revision (spec/kv.md
-    H3)."""
+    """Encode one element of `TxnResponse.responses`. `op` is `RANGE_OP`, `PUT_OP` or `DELETE_OP`.
+    The operation's `response` gets a header that has only the revision (spec/kv.md H3)."""
     header = length_delimited(b"\x0a", b"\x18" + varint(revision))
     return length_delimited(b"\x1a", length_delimited(op, header + response))
 

@@ -1,7 +1,10 @@
-"""Protobuf's varints: numbers in groups of seven bits, the lowest first.
+"""Encodes and decodes protobuf's variable-length integers (varints).
 
-Only small numbers are looked up in a table. A table for IDs and revisions would thrash the CPU
-cache and make a put a quarter slower."""
+Each byte holds seven bits of the number, the lowest bits first. The top bit of a byte is set if
+more bytes follow.
+
+The encodings of small numbers come from a table. A larger table, for IDs and revisions, wouldn't
+fit in the CPU cache, and would make a put 25 % slower."""
 
 from __future__ import annotations
 

@@ -2,8 +2,11 @@
 (spec/storage.md §2.1).
 
     frame  = length (8 bytes, little endian) · record · 0-7 zero bytes up to a multiple of 8
-    length = size of the record in the low 56 bits; top byte 0x80 | padding when there is padding
+    length = size of the record in the low 56 bits; the top byte is 0 without padding, and
+             otherwise 0x80 plus the number of padding bytes
     record = protobuf {1: type, 2: crc, 3: data}; data is omitted if it is empty
+
+`crc` is a *running CRC*: it continues the previous record's CRC with this record's data.
 
 Records are encoded by hand: the protobuf classes take about 5 µs for a record of 300 bytes.
 """

@@ -1,8 +1,10 @@
 """Encodes a `WatchResponse` with events (spec/wire-api.md §2.5).
 
-A response consists of a header shared by all watchers, a few bytes for the watcher, and event
-entries shared by all watchers with the same options; so responses are joined from bytes instead of
-being built as messages. `header` is the encoded field 1 with its tag and length.
+Many watchers get nearly the same response. So a response is concatenated from three encoded parts:
+
+1. The header, which all watchers share.
+2. The watch ID.
+3. One *entry* for each event, which all watchers with the same options share.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ def event_entry(is_delete: bool, kv: bytes, prev_kv: bytes | None) -> bytes:
 
 def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list[list[bytes]]:
     """Split a watch response into fragments, each a list of byte strings. A fragment is smaller
-    than `limit_bytes` or has a single event (spec/watch.md D6)."""
+    than `limit_bytes` or has a single event (spec/watch.md D6). Each fragment starts with `prefix`:
+    the encoded header and watch ID."""
     pieces: list[list[bytes]] = []
     room = limit_bytes - len(prefix) - len(_FRAGMENT)
     size = room  # makes the first entry start a fragment
