@@ -68,7 +68,7 @@ def check_clusters() -> None:
     Delivery.objects.filter(alert=None, created_at__lt=now() - RETENTION).delete()
     Silence.objects.filter(ends_at__lt=now()).delete()
     if errors:
-        raise ExceptionGroup("checking clusters failed", errors)
+        raise ExceptionGroup("some clusters couldn't be checked for alerts", errors)
 
 
 def check_console() -> None:

@@ -182,7 +182,8 @@ def _conversion(
     replaces the old one when the block ends. If the block fails, raise `NotConverted`."""
     if not has_segments(fs, layout.wal):
         raise FatalError(
-            f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
+            f"{layout.wal!r} holds no log. Is --wal-dir right? If the log is lost: "
+            f"{RECOVERY_ADVICE}"
         )
     snapshotter = Snapshotter(fs, layout.snap, log)
     end = read_end(fs, layout.member)

@@ -154,7 +154,7 @@ class KnownHistory:
         are 0 if the peer is etcd. Raises `HistoryMismatch` if the peer lacks data, and
         `PeerUnreachable` if it gives no usable response."""
         if not own.client_urls:
-            raise HistoryMismatch("this member has never run in their cluster")
+            raise HistoryMismatch("this member has never run in the other members' cluster")
         cluster_id = record.cluster_id
         last_key, last_value = self.last_record
         last_crc = extend_crc(0, last_value)
@@ -168,19 +168,21 @@ class KnownHistory:
             history = int(response.headers.get(HISTORY_HEADER, 0))
             if history and record.history_id not in (0, history):
                 raise HistoryMismatch(
-                    "their cluster was founded again, with the same IDs but new data"
+                    "the other members' cluster was founded again, with the same IDs but new data"
                 )
             if peer.current_revision < self.revision:
                 raise HistoryMismatch(
-                    f"their revision is {peer.current_revision}, expected at least {self.revision}"
+                    f"the other members' revision is {peer.current_revision}, expected at least "
+                    f"{self.revision}"
                 )
             if applied < self.commit_index:
                 raise HistoryMismatch(
-                    f"their raft index is {applied}, expected at least {self.commit_index}"
+                    f"the other members' raft index is {applied}, expected at least "
+                    f"{self.commit_index}"
                 )
             has_same_record = int(response.headers.get(RECORD_HEADER, last_crc)) == last_crc
             if peer.compact_revision < self.revision and not has_same_record:
-                raise HistoryMismatch(f"their keys differ at revision {self.revision}")
+                raise HistoryMismatch(f"the other members' keys differ at revision {self.revision}")
             revision = self.intact_revision
             if max(peer.compact_revision, 1) < revision:
                 peer = decode_hash(
@@ -188,7 +190,7 @@ class KnownHistory:
                 )
                 own_hash = await asyncio.to_thread(self.hash, peer.compact_revision)
                 if own_hash not in (None, peer.hash):
-                    raise HistoryMismatch(f"their keys differ at revision {revision}")
+                    raise HistoryMismatch(f"the other members' keys differ at revision {revision}")
         except ValueError as error:  # e.g. after a compaction between the two requests
             raise PeerUnreachable(f"{url}: {error}") from None
         return size_bytes, log_bytes

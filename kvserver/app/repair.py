@@ -180,7 +180,9 @@ class SelfRepair:
                 return ()
             own = next((member for member in members if member.id == record.member_id), None)
             if own is None:
-                raise HistoryMismatch("this member was removed, or never belonged to their cluster")
+                raise HistoryMismatch(
+                    "this member was removed, or never belonged to the other members' cluster"
+                )
             database_bytes, log_bytes = await history.compare(self.client, url, record, own)
         except PeerUnreachable:
             return ()

@@ -113,7 +113,10 @@ def apply_retention(
     old = [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
     expiring = {format.timeline_of(snapshot.series) for snapshot in old}
     for timeline in protected & expiring:
-        log.warning("retention skips timeline %d, because one of its objects is missing", timeline)
+        log.warning(
+            "not deleting expired backups of timeline %d, because one of its objects is missing",
+            timeline,
+        )
     for timeline in (expiring - protected) & last_periods.keys():
         # Check the snapshots that stay: if one is damaged, a restore needs its predecessor.
         bases = _kept_after_deleted(catalog, timeline, needed)
@@ -122,7 +125,7 @@ def apply_retention(
                 if not _is_intact(target, kept, now // 3600):
                     raise Damaged(f"{kept.name} is damaged")
         except BackupError as error:
-            log.warning("retention skips timeline %d: %s", timeline, error)
+            log.warning("not deleting expired backups of timeline %d: %s", timeline, error)
             protected.add(timeline)
     deletable = [
         snapshot for snapshot in old if format.timeline_of(snapshot.series) not in protected

@@ -160,7 +160,7 @@ class SeriesWriter:
             raise
         self._progress.note_success("start", "watch", "sample", "snapshot", "users")
         if self._origin.parent:
-            log.info("continuing after revision %d", self._origin.parent_end.revision)
+            log.info("the backup is continuing after revision %d", self._origin.parent_end.revision)
 
     async def _delete_own_series(self) -> None:
         series = Series(self._origin.series, self._origin, Head(), ())
@@ -326,7 +326,7 @@ class SeriesWriter:
         The removed member may have had wrong data, and may have sent the backup's snapshot."""
         with suppress(*FAILURES):
             if period is not None and await in_thread(lineage.has_equal_hash, self._source, period):
-                log.info("a member was removed, and the backup equals the cluster")
+                log.info("checked the backup after a member was removed: it equals the cluster")
                 return
         self._recording.end("a member was removed")
 
@@ -527,7 +527,7 @@ def _download(
 ) -> tuple[StoredSnapshot, Users]:
     def note_data() -> None:
         if recording.ended.is_set():
-            raise BackupError("the snapshot was cancelled")
+            raise BackupError("storing the snapshot was cancelled before it was complete")
         recording.note_data(source.clock.wall())
 
     snapshot = source.download(file, revision_min, note_data)

@@ -33,7 +33,7 @@ class Endpoint:
         url = text.strip() if "://" in text else f"http://{text.strip()}"
         parts = urlsplit(url)
         if parts.scheme not in {"http", "https"}:
-            raise ValueError(f"{text!r}: use http:// or https://")
+            raise ValueError(f"{text!r}: unknown scheme; use http:// or https://")
         if not parts.hostname:
             raise ValueError(f"{text!r}: no host; expected host:port")
         if parts.path not in {"", "/"} or parts.query or parts.fragment or parts.username:

@@ -697,7 +697,7 @@ class Transport:
                 self._sign_in = in_thread(partial(self._authenticate, deadline))
             sign_in = self._sign_in
         if not await has_ended(sign_in, deadline):
-            raise self.unavailable("signing in takes too long")
+            raise self.unavailable("timed out while signing in to the cluster")
         token = sign_in.result()
         return (("token", token),) if token else ()
 

@@ -37,7 +37,9 @@ def certificate_steps(
     if checks.checked_name(name) == "root":
         raise CommandFailed(f"Keydeck itself uses the user {name}: choose another name")
     if "" in prefixes:
-        raise CommandFailed("--prefix is empty, which would give access to all keys")
+        raise CommandFailed(
+            "--prefix is empty, which would give access to all keys: name a prefix such as /app/"
+        )
     is_new = name not in client.list_users().users
     if is_new and not prefixes:
         raise CommandFailed(f"there is no user {name}. To create it, add --prefix /{name}/")

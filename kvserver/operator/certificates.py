@@ -64,8 +64,9 @@ def ensure_certificate(
     if not is_current(present, authority, wanted.hosts, now):
         if _members_trust_another_ca(objects, spec, authority, wanted.is_peer):
             raise Refused(
-                f"Secret {secret} has other CAs than the running members, so no certificate is"
-                " issued. Restore the previous CAs, or set spec.replicas to 0 to use the new CAs"
+                f"Secret {secret} doesn't have the CAs that the running members use, so no "
+                "certificate is issued. Restore the previous CAs, or set spec.replicas to 0 "
+                "to use the new CAs"
             )
         pair = issue(authority, wanted.common_name, wanted.hosts, now, ttl)
         content = {"tls.crt": pair.certificate, "tls.key": pair.key}

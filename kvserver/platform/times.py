@@ -87,7 +87,7 @@ def format_time(moment: datetime, zone: tzinfo | None) -> str:
 
 def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> datetime:
     if len(text) > LENGTH_MAX or not text.isascii():
-        raise ValueError("its form is unknown")
+        raise ValueError("the format isn't recognized")
     for pattern, reason in AMBIGUOUS.items():
         if re.fullmatch(pattern, text):
             raise ValueError(reason)
@@ -112,7 +112,7 @@ def _duration(text: str) -> timedelta:
     amounts = re.findall(AMOUNT, text)
     has_unknown_unit = any(unit not in UNIT_SECONDS for _, unit in amounts)
     if has_unknown_unit or not re.fullmatch(rf"({AMOUNT} ?)+", text):
-        raise ValueError("its form is unknown")
+        raise ValueError("the format isn't recognized")
     return timedelta(seconds=sum(int(count) * UNIT_SECONDS[unit] for count, unit in amounts))
 
 
@@ -125,7 +125,9 @@ def _day_and_clock(match: re.Match[str], now: datetime, zone: tzinfo | None) -> 
         raise ValueError(OUT_OF_RANGE)
     if fixed_zone := _fixed_zone(zone_text):
         if day != _day(day_text, now.astimezone(fixed_zone).date()):
-            raise ValueError("the given time zone is on another date than yours; add a full date")
+            raise ValueError(
+                "today's date in the given time zone differs from your date; add a full date"
+            )
         moment = datetime.combine(day, clock, fixed_zone)
     else:
         moment = _local_time(datetime.combine(day, clock), zone, zone_text.upper())

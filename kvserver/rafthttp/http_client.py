@@ -302,7 +302,7 @@ class HttpClient:
             connection.transport = secure
             if not self._is_allowed(secure):
                 raise ConnectionError(
-                    "the peer's certificate is revoked or has no allowed name; check "
+                    "the peer's certificate is revoked or its name isn't allowed; check "
                     "--peer-crl-file, --peer-cert-allowed-cn and --peer-cert-allowed-hostname"
                 )
         except BaseException:

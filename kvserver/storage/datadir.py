@@ -273,7 +273,10 @@ def _check_and_clean_up(fs: FileSystem, layout: DataDir, lock: DataDirLock, log:
                 fs.unlink(os.path.join(layout.member, name))
         elif not has_format(fs, layout):
             if read_record(fs, layout.member):
-                log.warn("replacing a damaged file", path=os.path.join(layout.member, FORMAT_NAME))
+                log.warn(
+                    "replacing a damaged file that holds the data directory's format number",
+                    path=os.path.join(layout.member, FORMAT_NAME),
+                )
             write_format(fs, layout)
         _restrict_permissions(fs, layout, log)
         remove_leftovers(fs, layout, log)
@@ -337,7 +340,7 @@ def has_format(fs: FileSystem, layout: DataDir) -> bool:
         _reject_foreign_data(fs, layout)
         return False
     if not text.isdigit():
-        raise DataDirError(f"{path!r} should hold a format number, not {text!r}")
+        raise DataDirError(f"{path!r} is damaged: it should hold a format number, not {text!r}")
     if int(text) > FORMAT:
         raise DataDirError(
             f"the data directory {layout.root!r} has format {text}; this Keydeck only reads "
@@ -471,5 +474,9 @@ def make_room(fs: FileSystem, layout: DataDir, error: Exception, log: Logger) ->
                 fs.unlink(path)
                 deleted.append(path)
     if deleted:
-        log.warn("the disk is full: deleted the damaged files", paths=deleted, error=str(error))
+        log.warn(
+            "the disk is full: deleted the damaged files that a repair had kept",
+            paths=deleted,
+            error=str(error),
+        )
     return bool(deleted)

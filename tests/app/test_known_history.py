@@ -81,11 +81,11 @@ async def test_same_history_is_accepted_after_every_compaction(tmp_path: Path, d
 @pytest.mark.parametrize("damage", DAMAGE)
 async def test_other_history_is_refused_even_if_it_is_longer(tmp_path: Path, damage: str) -> None:
     async with peer_and_history(tmp_path, DAMAGE[damage]) as (peer, history):
-        with pytest.raises(HistoryMismatch, match="their revision is 1,"):
+        with pytest.raises(HistoryMismatch, match="the other members' revision is 1,"):
             await compare(history, peer)
         await write(peer, 40, first=b"other")
         for revision in (6, 12):
-            with pytest.raises(HistoryMismatch, match="their keys differ"):
+            with pytest.raises(HistoryMismatch, match="the other members' keys differ"):
                 await compare(history, peer)
             await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
 
@@ -102,7 +102,7 @@ async def test_history_that_differs_only_after_the_damage_is_refused(tmp_path: P
 async def test_member_without_a_database_knows_the_commit_index_of_its_log(tmp_path: Path) -> None:
     async with peer_and_history(tmp_path, os.unlink) as (peer, history):
         await write(peer, 10)
-        with pytest.raises(HistoryMismatch, match="their raft index is"):
+        with pytest.raises(HistoryMismatch, match="the other members' raft index is"):
             await compare(history, peer)
 
 

@@ -826,4 +826,4 @@ def test_removal_of_a_member_with_equal_data_interrupts_nothing(client, target, 
     with backing_up(client, target, check_seconds=0.1):
         client.remove_member(learner.ID)
         wait_until(lambda: "a member was removed" in caplog.text, SECONDS_MAX, "the comparison")
-    assert "the backup equals the cluster" in caplog.text
+    assert "it equals the cluster" in caplog.text

@@ -144,9 +144,11 @@ def test_peer_with_another_common_name_is_logged_once(tmp_path: Path) -> None:
             member.process.spawn()
         for member in two.members:
             wait_until(
-                lambda member=member: re.search("pipeline: .* has no allowed name", log_of(member)),
+                lambda member=member: re.search(
+                    "pipeline: .* its name isn't allowed", log_of(member)
+                ),
                 SECONDS_MAX,
                 "a request for votes fails, an election timeout after the start",
             )
-        assert log_of(two[0]).count("has no allowed name") <= 6
+        assert log_of(two[0]).count("its name isn't allowed") <= 6
         assert log_of(two[0]).count("rejected connection") <= 4

@@ -95,7 +95,7 @@ def test_other_authorities_are_used_only_after_the_cluster_has_stopped() -> None
     before = content(api, "c-client-tls", "ca.crt")
     api.stored["Secret", "c-ca"]["data"] = founded()[0].stored["Secret", "c-ca"]["data"]
     api.reconcile_cluster("c")
-    assert "has other CAs" in api.status("EtcdCluster", "c")["reason"]
+    assert "doesn't have the CAs" in api.status("EtcdCluster", "c")["reason"]
     assert content(api, "c-client-tls", "ca.crt") == before
     del api.stored["Pod", member]
     api.reconcile_cluster("c")

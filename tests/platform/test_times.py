@@ -61,7 +61,7 @@ CASES = {
     "5:00 pm": "24-hour clock",
     "17h30m20s": "a time of day",
     "4h5m": "a time of day",
-    "2026-03-02T17:00-18:00": "form is unknown",
+    "2026-03-02T17:00-18:00": "the format isn't recognized",
     "6M ago": "minutes or months",
     "17h30m": "a time of day or `17h30m ago`",
     "2026-03-02T17:03-05:00": "2026-03-02 22:03:00",
@@ -90,7 +90,7 @@ CASES = {
             "9:00 UTC+2",
             "٣ s ago",
         ),
-        "form is unknown",
+        "the format isn't recognized",
     ),
 }
 

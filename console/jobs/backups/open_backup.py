@@ -38,7 +38,7 @@ def file_of(cluster: Cluster, name: str) -> Path:
     saved = (row.file for row in rows if row.name == name)
     path = snapshots.path(next(saved, f"{cluster.snapshot_directory}/{name}"))
     if not os.path.isfile(path):  # `Path.is_file` raises if the name is too long
-        raise ArchiveError(f"{name[:80]!r} was not found")
+        raise ArchiveError(f"the snapshot {name[:80]!r} was not found")
     return path
 
 

@@ -93,7 +93,7 @@ def intact_source(reader: Reader, health: Health) -> Member | None:
     intact = majority(hashes)
     if not intact:
         raise Stopped(
-            "The members' data differs, and no majority has confirmed the same data. "
+            "The members' data differs, and it isn't known which data is right. "
             "Download a snapshot from each member instead."
         )
     rows = tuple(row for row in health.rows if row.member.label in intact)

@@ -182,7 +182,9 @@ class FreeSpace(Worker):
             health = self._wait_until_healthy(waiting[0])
             row = next_to_defragment(health, {int(step["id"], 16) for step in waiting})
             if row is None:
-                raise Stopped("The remaining members are no longer in the cluster.")
+                raise Stopped(
+                    "The members that the job still had to defragment are no longer in the cluster."
+                )
             step = next(step for step in waiting if step["id"] == row.member.hex_id)
             # Keydeck keeps serving while it is defragmented, so it can stay the leader.
             hands_over = may_move and row.is_leader and not row.member.runs_keydeck
@@ -226,7 +228,7 @@ class FreeSpace(Worker):
 
     def _defragment(self, step: JobStep, member: Member) -> None:
         if member.status is None:
-            raise Stopped(f"{member.label} isn't responding.")
+            raise Stopped(f"{member.label} isn't responding. Run the job again when it is back.")
         size_bytes = member.status.db_size_bytes
         # A Keydeck member may have defragmented itself since this job's compaction.
         if not step["before"] or step["before"][FILE_SIZE] < size_bytes:

@@ -46,7 +46,7 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
         client = _client()
         # Check the state first, because authlib would report the error text of a forged URL.
         if not client.framework.get_state_data(request.session, request.GET.get("state")):
-            raise ProviderError("it has expired or was started in another browser")
+            raise ProviderError("the sign-in attempt has expired or was started in another browser")
         token = client.authorize_access_token(request)
         claims: dict[str, Any] = token["userinfo"]  # only the ID token's claims
         audience = claims["aud"]

@@ -73,5 +73,5 @@ def posted_row(request: HttpRequest, rows: QuerySet[M]) -> M:
     form = _RowForm.posted(request)
     row = rows.filter(pk=form.cleaned_data["id"]).first() if form.is_valid() else None
     if row is None:
-        raise Http404("This item no longer exists.")
+        raise Http404("This item no longer exists. Reload the page.")
     return row

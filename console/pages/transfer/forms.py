@@ -129,7 +129,9 @@ class PreviousForm(Form):
 
     def clean_revision(self) -> int:
         if self.cleaned_data["revision"] < 2:
-            raise forms.ValidationError("The revision must be 2 or higher.")
+            raise forms.ValidationError(
+                "The revision must be 2 or higher. Revision 1 changed no keys."
+            )
         return int(self.cleaned_data["revision"])
 
 

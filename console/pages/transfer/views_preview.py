@@ -132,7 +132,7 @@ def _own_plan(request: ConsoleRequest, token: str) -> Iterator[Plan]:
 
     Raises `Http404` for another account's plan, and `Expired` if the plan isn't available."""
     if not token.startswith(f"{request.user.pk}-") or len(token) > TOKEN_CHARACTERS_MAX:
-        raise Http404("Only the account that has opened a preview can use it.")
+        raise Http404("Only the account that has opened a preview can use it. Open a new preview.")
     with open_plan(token) as plan:
         if plan.facts.connection != request.cluster.pk or not plan.facts.is_ready:
             raise Expired

@@ -148,4 +148,4 @@ def read_metrics(
         wall_seconds = parsedate_to_datetime(date).timestamp() if date else None
         return Metrics.parse("\n".join(lines), wall_seconds)
     except (ValueError, http.client.HTTPException) as error:
-        raise OSError(f"invalid response: {error!r}") from None
+        raise OSError(f"invalid response to the metrics request: {error!r}") from None

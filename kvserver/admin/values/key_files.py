@@ -219,7 +219,7 @@ def _document_entries(data: bytes) -> Iterator[Any]:
 def _etcdctl_entries(kvs: Any) -> Iterator[Any]:
     """Convert the `kvs` of `etcdctl get -w json`, which omits empty values."""
     if not isinstance(kvs, list) or not all(isinstance(pairs, tuple) for pairs in kvs):
-        raise KeyFileError("kvs must be a list of objects")
+        raise KeyFileError("the field kvs must be a list of objects")
     if kvs and not any("value" in dict(pairs) for pairs in kvs):
         raise KeyFileError("the file has no values; run etcdctl without --keys-only")
     for fields in map(dict, kvs):

@@ -89,7 +89,7 @@ def _from_yaml(node: yaml.Node, text: str, seen: set[yaml.Node]) -> Field:
         start = anchor.end()
     if not node.tag.startswith("tag:yaml.org,"):
         if not isinstance(node, yaml.ScalarNode):
-            raise ValueError("the meaning of a custom tag is unknown")
+            raise ValueError("custom YAML tags are not supported")
         return Scalar(f"{node.tag} {node.value}", False, start, node.end_mark.index)
     if isinstance(node, yaml.MappingNode):
         return {
@@ -105,5 +105,5 @@ def _from_yaml(node: yaml.Node, text: str, seen: set[yaml.Node]) -> Field:
 
 def _name(field: Field) -> Scalar:
     if not isinstance(field, Scalar):
-        raise ValueError("the name of a field isn't a scalar")
+        raise ValueError("the name of a field must not be a list or a mapping")
     return field

@@ -133,7 +133,7 @@ class SnapshotService:
         while messages.remaining:
             data = await self._in_thread(file.read, SNAPSHOT_READ_BYTES)
             if not data:
-                raise OSError("the temporary file is shorter than what was written to it")
+                raise OSError("the snapshot's temporary file was truncated while it was sent")
             hashing = self._in_thread(checksum.update, data)
             for first in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
                 if not stream.writable:

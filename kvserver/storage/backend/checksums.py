@@ -134,7 +134,9 @@ class Tally:
         if self.rows != written.rows:
             raise damaged(f"table {table} has {self.rows} rows instead of {written.rows}")
         if self.digest != written.digest:
-            raise damaged(f"table {table} has outdated rows")
+            raise damaged(
+                f"table {table} has outdated rows: their checksums don't add up to the stored total"
+            )
 
 
 @dataclass
@@ -166,7 +168,7 @@ def empty_totals() -> Totals:
 def decode_totals(stored: bytes) -> Totals:
     """Decode the result of `Totals.encode`. Raises `DamagedDatabase` if its checksum is wrong."""
     if not _TOTALS_CHECKSUM.is_intact(TOTALS, stored):
-        raise damaged("its totals have a wrong checksum")
+        raise damaged("the record with the tables' row counts has a wrong checksum")
     tables, appended, removed = json.loads(stored[:-TRAILER_BYTES])
     return Totals({name: Tally(*tally) for name, tally in tables.items()}, appended, removed)
 

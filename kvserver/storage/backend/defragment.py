@@ -197,7 +197,9 @@ class DefragmentJob:
         the old file doesn't match the totals of the last flush."""
         totals = self.environment.totals
         if decode_totals(old.get(TOTALS) or b"") != totals:
-            raise damaged("the defragmentation found outdated totals")
+            raise damaged(
+                "the defragmentation found outdated totals (row counts and checksums of the tables)"
+            )
         for table, handle in copy.tables.items():
             copied = new.stat(handle)["entries"]
             written = totals.tables[table].rows

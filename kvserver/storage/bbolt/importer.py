@@ -176,7 +176,7 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
         elif table == MEMBERS_REMOVED:
             parse_id(key.decode())
         elif (table, key) in NUMBER_ROWS and len(value) > 8:
-            raise ValueError("more than 64 bits")
+            raise ValueError("the number has more than 64 bits")
         elif (table, key) == (CLUSTER, b"downgrade"):
             decode_downgrade(value)
         elif (table, key) == (META, CONF_STATE) and value:

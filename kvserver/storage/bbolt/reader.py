@@ -59,7 +59,7 @@ class PageMap:
         """Mark `page_count` pages as read, from `number` on. Raises ImageError if one was read
         before."""
         if self._used.find(1, number, number + page_count) >= 0:
-            raise ImageError(f"corrupt image, page {number}: used twice")
+            raise ImageError(f"corrupt image, page {number}: the page is used twice")
         self._used[number : number + page_count] = b"\1" * page_count
 
     def fraction_read(self) -> float:
@@ -328,7 +328,7 @@ def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes |
         key_end = start + key_bytes
         value_end = key_end + value_bytes
         if start < data_at or value_end > len(page):
-            raise ImageError(f"corrupt image, {where}: an element is out of bounds")
+            raise ImageError(f"corrupt image, {where}: a key or value is out of bounds of its page")
         key = page[start:key_end]
         keys.append(key)
         elements = buckets if flags & IS_BUCKET else pairs
@@ -354,7 +354,7 @@ def branch_elements(
     for position, key_bytes, child in elements:
         start = at + position
         if start < data_at or start + key_bytes > len(page):
-            raise ImageError(f"corrupt image, {where}: an element is out of bounds")
+            raise ImageError(f"corrupt image, {where}: a key or value is out of bounds of its page")
         children.append((page[start : start + key_bytes], child))
         data_at = start + key_bytes
         at += ELEMENT_BYTES

@@ -143,7 +143,7 @@ def _read_from_newest_snapshot(
         log.warn(
             "ignoring the newest snapshot file",
             index=snapshot.index,
-            error="it is not yet committed",
+            error="the log doesn't show that its index was committed",
         )
     if record is None:
         return reader, None

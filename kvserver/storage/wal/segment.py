@@ -111,7 +111,10 @@ def select_from(segments: Sequence[SegmentName], index: int, directory: str) -> 
     `index`, and all later ones. Raises `WalFileNotFound` if a segment is missing."""
     start = _last_at_or_below(segments, index)
     if start is None:
-        raise WalFileNotFound(f"no segment in {directory!r} begins at or below index {index}")
+        raise WalFileNotFound(
+            f"the start of the log is missing: no segment in {directory!r} begins at or below "
+            f"index {index}"
+        )
     chosen = list(segments[start:])
     for before, after in pairwise(chosen):
         if after.sequence != before.sequence + 1:

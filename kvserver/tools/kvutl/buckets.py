@@ -110,7 +110,7 @@ def stats(arguments: tuple[str, ...]) -> None:
 def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
     path = database_path(path_argument(arguments, "compact"))
     if os.path.lexists(output):
-        raise CommandFailed(f"{output} exists already")
+        raise CommandFailed(f"{output} exists already: choose another output path")
     write_compact_copy(path, output, is_synced=not no_sync)
     before = os.path.getsize(path)
     after = os.path.getsize(output)

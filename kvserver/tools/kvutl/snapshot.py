@@ -198,7 +198,8 @@ def restore(
     # revision can differ in lease TTLs and passwords.
     if len(cluster.peer_urls) > 1:
         raise CommandFailed(
-            "all members must restore the same file: write one with "
+            "can't restore several members directly from a continuous backup, because all members "
+            "must restore the same file: write a file with "
             "`kvctl backup download URL FILE`, and copy it to each of them"
         )
     moment = find_moment(path, at, rev, timeline)

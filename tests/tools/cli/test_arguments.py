@@ -77,7 +77,11 @@ def test_txn_comparisons_are_parsed() -> None:
         ),
         (["get", "a", "--dial-timeout=x"], 1, 'invalid argument "x" for "--dial-timeout" flag'),
         (["get", "a", "-w", "bogus"], 4, "unsupported output format"),
-        (["get", "a", "--endpoints", "ftp://x"], 128, "'ftp://x': use http:// or https://"),
+        (
+            ["get", "a", "--endpoints", "ftp://x"],
+            128,
+            "'ftp://x': unknown scheme; use http:// or https://",
+        ),
         (["get", "a", "--cacert", "/no/file"], 128, "open /no/file: no such file or directory"),
         (["completion", "tcsh"], 1, 'invalid argument "tcsh" for "kvctl completion"'),
     ],
