@@ -35,8 +35,10 @@ class ClusterCalls(Calls):
         return await self.write(lambda s: s.cluster.MemberAdd, request)
 
     async def promote_member(self, member_id: int) -> rpc.MemberPromoteResponse:
-        """Make a learner a voter. Fails until it has caught up. The request goes to the leader if
-        this client can reach it, because etcd with authentication accepts it only there."""
+        """Make a learner a voter. The call fails if the learner hasn't caught up with the leader.
+
+        The request goes to the leader if the leader is reachable, because etcd's followers reject
+        a promotion while authentication is enabled."""
         request = rpc.MemberPromoteRequest(ID=member_id)
         if self._endpoint:
             return await self.write(lambda s: s.cluster.MemberPromote, request)
@@ -125,10 +127,12 @@ class ClusterCalls(Calls):
             await result_of(started)
             await result_of(in_thread(copy))
         finally:
-            # Also cancel a stream that begins later: an open stream blocks etcd's defragmentation.
+            # An open stream blocks etcd's defragmentation, so always cancel the stream. If this
+            # call was interrupted, the stream may still be opening: a callback covers that case.
             started.add_done_callback(cancel)
 
     async def _snapshot_endpoint(self) -> Endpoint:
+        """Choose the member to download a snapshot from."""
         if self._endpoint or len(self.transport.config.endpoints) == 1:
             await self.status()  # waits until the member is reachable
             return self._endpoint or self.transport.config.endpoints[0]
@@ -137,7 +141,7 @@ class ClusterCalls(Calls):
         while True:
             endpoint = self.transport.endpoint
             await self.read(lambda s: s.kv.Range, request)
-            if endpoint == self.transport.endpoint:
+            if endpoint == self.transport.endpoint:  # the read didn't fail over to another member
                 return endpoint
 
 
@@ -236,8 +240,9 @@ class AuthCalls(Calls):
         try:
             return await self.write(method, request)
         finally:
-            # Every change invalidates older signed tokens (spec/auth.md §2). Changing a password or
-            # disabling authentication also invalidates simple tokens.
+            # Sign in again before the next call, because the token may now be invalid. Every
+            # change invalidates older JWTs (spec/auth.md §2). Changing a password or disabling
+            # authentication also invalidates simple tokens.
             self.transport.forget_token()
 
 

@@ -1,4 +1,5 @@
-"""The base class of `AsyncClient`: its options, and the two ways to send a request."""
+"""The base class of `AsyncClient`. It holds the timeout and the endpoint that calls use, and sends
+a request either with `read`, which may repeat it, or with `write`, which sends it at most once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""A client's open channels: two to its current member, and one to each member that a caller has
+"""Keeps a client's gRPC channels. Each channel is a `Stubs` object.
+
+A client sends its calls to one member, the *current member*. The monitor (`monitor.py`) checks that
+member with small requests, called *probes*. If they fail, the client *moves*: another member
+becomes the current member.
+
+A client has two channels to its current member, and one channel to each member that a caller has
 named. Each event loop has separate channels, because `grpc.aio` can't share them."""
 
 from __future__ import annotations
@@ -15,31 +21,32 @@ from kvserver.client.waiting import monotonic
 REPLACE_SECONDS = 0.5
 """The minimum age of a failed channel before it is replaced."""
 UNUSABLE_AFTER_FORK = (
-    "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, "
-    "held a lease or lock, or was in a call: end them before the fork, or start the child "
-    "with `spawn`"
+    "the client can't be used in this child process, because gRPC could hang or crash. "
+    "At the fork, the parent had an open watch or AsyncClient, held a lease or lock, or was in a "
+    "call: end them before the fork, or start the child with `spawn`"
 )
 
 
-class Current(Enum):
+class CurrentChannel(Enum):
     """The channels to the current member. There are two, so that a large response doesn't delay
-    probes and renewals."""
+    probes and lease renewals."""
 
     READS = auto()
     """For reads and watches. A move to another member cancels them."""
     CONTROL = auto()
-    """For probes, renewals, sign-ins and writes. They continue after a move."""
+    """For probes, lease renewals, sign-ins and writes. A move doesn't cancel them."""
 
 
-Route = Current | Endpoint | Stubs
+Route = CurrentChannel | Endpoint | Stubs
+"""Where to send a call: to the current member, to a named member, or through a given channel."""
 
 
 class Channels:
     """Opens channels on demand, and closes those that are no longer used. Thread-safe.
 
-    A channel on which a call has failed is replaced, and not left to reconnect: gRPC keeps a name's
-    old address for 30 seconds, and a load balancer may have chosen a bad member. The exception is
-    the channel that the monitor probes, which only a move replaces."""
+    After a call has failed, later calls get a new channel. The old channel might keep failing: gRPC
+    caches a host name's address for 30 seconds, and a load balancer may have chosen a bad member.
+    The channel that the monitor probes is an exception: it stays until the client moves."""
 
     def __init__(self, config: ClientConfig, *, is_usable: bool) -> None:
         self.config = config
@@ -62,7 +69,9 @@ class Channels:
             raise RuntimeError(UNUSABLE_AFTER_FORK)
 
     def take(self, route: Route, loop: Loop = None) -> Stubs:
-        """Return the channel for a call, which must `release` it. Raises like `require_open`."""
+        """Return the channel for one call. The caller must `release` the channel afterwards.
+
+        `loop` is None for a call without asyncio. Raises the errors of `require_open`."""
         with self._lock:
             if isinstance(route, Stubs):
                 route.calls += 1
@@ -74,7 +83,7 @@ class Channels:
                 stubs.calls += 1
                 return stubs
             stubs = self.take_new(route if isinstance(route, Endpoint) else self.endpoint, loop)
-            stubs.has_reads = route is Current.READS
+            stubs.has_reads = route is CurrentChannel.READS
             self._routes[route, loop] = stubs
             self._close_unused()
             return stubs
@@ -89,10 +98,10 @@ class Channels:
             return stubs
 
     def release(self, stubs: Stubs, failure: CallFailed | None = None) -> None:
-        """Record the end of a call."""
+        """Record that a call on this channel has ended. `failure` is the call's error, if any."""
         with self._lock:
             stubs.calls -= 1
-            if stubs is not self._routes.get((Current.CONTROL, None)):
+            if stubs is not self._routes.get((CurrentChannel.CONTROL, None)):
                 stubs.has_failed = failure is not None and is_member_at_fault(failure)
             if stubs not in self._routes.values():
                 self._close_unused()
@@ -104,11 +113,12 @@ class Channels:
             self._close_unused()
 
     def move(self, control: Stubs) -> None:
-        """Make a channel's member the current one, unless its endpoint was removed meanwhile."""
+        """Move to the member that the channel `control` is connected to. Do nothing if the channel
+        is closed, or if its endpoint is no longer configured."""
         with self._lock:
             if control.endpoint in self.config.endpoints and not control.is_closed:
                 self._switch_to(control.endpoint)
-                self._routes[Current.CONTROL, None] = control
+                self._routes[CurrentChannel.CONTROL, None] = control
 
     def use_endpoints(self, endpoints: tuple[Endpoint, ...]) -> None:
         with self._lock:
@@ -119,7 +129,7 @@ class Channels:
     def restart_reads(self) -> None:
         """Cancel the reads and watches at the current member, so that they are sent again."""
         with self._lock:
-            self._forget(Current.READS)
+            self._forget(CurrentChannel.READS)
             for stubs in [*self.opened]:
                 if stubs.has_reads:
                     self._close(stubs)
@@ -135,11 +145,11 @@ class Channels:
     def _switch_to(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.moves += 1
-        self._forget(Current.CONTROL)
+        self._forget(CurrentChannel.CONTROL)
         self.restart_reads()
         self._close_unused()
 
-    def _forget(self, route: Current) -> None:
+    def _forget(self, route: CurrentChannel) -> None:
         self._routes = {key: stubs for key, stubs in self._routes.items() if key[0] is not route}
 
     def _close_unused(self) -> None:

@@ -1,4 +1,7 @@
-"""`AsyncClient`, and `Client`, which runs the same coroutines in the calling thread."""
+"""The two public clients: `AsyncClient` for asyncio, and the blocking `Client`.
+
+Each request is implemented once, as a coroutine of `AsyncClient`. `Client` runs that coroutine in
+the calling thread, without an event loop."""
 
 from __future__ import annotations
 
@@ -107,13 +110,14 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    """Make a method of `Client` from one of `AsyncClient`, with its documentation."""
+    """Turn a method of `AsyncClient` into a blocking method with the same documentation."""
 
     @wraps(method)
     def call(self: Client, /, *arguments: P.args, **options: P.kwargs) -> T:
         return run(method(self._async, *arguments, **options))
 
-    # From Python 3.13 on, `unittest.mock` would follow `__wrapped__` and mock a coroutine function.
+    # Remove `__wrapped__`. From Python 3.13 on, `unittest.mock` follows that attribute, and would
+    # mock this blocking method as a coroutine function.
     del vars(call)["__wrapped__"]
     vars(call)["__signature__"] = signature(method, eval_str=True)
     call.__annotations__ = get_annotations(method, eval_str=True)
@@ -148,7 +152,8 @@ class Client:
         """Close the connections. Watches end, and leases are no longer renewed. A lease or lock
         that is still held stays until it expires.
 
-        If a release is still being retried, this first waits until it succeeds or times out."""
+        If the release of a lease or lock is still being retried, `close` first waits until the
+        release succeeds or times out."""
         run(self._async.close())
 
     def __enter__(self) -> Self:

@@ -1,11 +1,19 @@
 """Leases, and locks and elections that are compatible with etcd's clients.
 
-Every client that wants the lock `name` creates the key `name/<lease>`. The oldest key holds the
-lock; the others wait until all older keys are deleted (spec/concurrency.md). Each of these requests
-is safe to repeat.
+Every client that wants the lock `name` creates the key `name/<lease ID>`. These keys are the lock's
+*queue*. The owner of the oldest key holds the lock, and every other client waits until all keys
+before its own are deleted (spec/concurrency.md). An election is a lock whose key has a value.
 
-A *place* is such a key with its lease. The waiters of one client share their places (`_Waiters`).
-A *use* is one acquisition of a lease or lock, by `acquire` or by a `with` block.
+This module uses the following terms:
+
+- A *session* is a lease that is renewed in the background (`sessions.py`).
+- A *place* is a session with a key in a lock's queue.
+- A *waiter* is a thread or task that waits for a lock. The waiters of one client share their
+  places (see `_Waiters`).
+- A *use* is one acquisition of a lease or lock, by `acquire` or by a `with` block.
+
+`deadline` is the time at which a waiter stops waiting for the holder. `answer_by` is the time at
+which it stops waiting for a response from the cluster.
 """
 
 from __future__ import annotations
@@ -58,11 +66,11 @@ PLACES_MAX = 32
 """How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
 of the queue slower."""
 UNCHECKED_SECONDS_MAX = 2.0
-"""How long a client keeps its places if all its waiters give up before they have read the queue.
-One of the places may hold the lock unnoticed, which blocks all other clients."""
+"""If a client's waiters keep giving up before they have read the queue, one of its places may hold
+the lock unnoticed, and block all other clients. After this time, the client gives up its places."""
 CLIENT_PLACES = 128
-"""How many places a client divides among its contended locks; each lock gets at least one. Renewing
-thousands of leases would delay the renewals of held locks."""
+"""How many places a client divides among its locks with several waiters. Each lock gets at
+least one place. Without this limit, thousands of leases could delay the renewals of held locks."""
 LOST = "is lost: its lease has ended, or its key was deleted"
 RUNS_LATER = (
     "can't decorate a coroutine or generator, because it would run after the release: "
@@ -115,9 +123,11 @@ class _Waiters:
     """The threads and tasks of a client that wait for one lock. Thread-safe.
 
     A *place* is a session whose key is in the lock's queue in the cluster. The client has a place
-    for each waiter, up to `PLACES_MAX`, but no waiter owns one: the first waiter uses the oldest
-    place, and a waiter that leaves gives up the newest. Otherwise an overloaded lock would always
-    pass to a waiter that has just timed out."""
+    for each waiter, up to `PLACES_MAX`.
+
+    A place doesn't belong to a particular waiter. The first waiter uses the oldest place, and a
+    waiter that leaves gives up the newest place. If each waiter had its own place, an overloaded
+    lock would always pass to a waiter that has just timed out."""
 
     def __init__(self, transport: Transport) -> None:
         self._contended = transport.shared(_ContendedLocks)
@@ -125,8 +135,8 @@ class _Waiters:
         self.answered_at = -math.inf
         """When the cluster last answered a check for a waiter without a place."""
         self.unchecked_since = math.inf
-        """The earliest time at which a waiter at the front has left since the lock's queue was last
-        read; infinity if none has left."""
+        """Since when waiters have been leaving the front of `queue` without a read of the lock's
+        keys. Each read resets it to infinity. See `UNCHECKED_SECONDS_MAX`."""
         self._places: list[Session] = []
         self._adding: set[_Use] = set()
         # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
@@ -156,12 +166,13 @@ class _Waiters:
 
     def _needs_place(self) -> bool:
         contended_locks = max(len(self._contended), 1)
-        share = max(CLIENT_PLACES // contended_locks, 1)
+        places_per_lock = max(CLIENT_PLACES // contended_locks, 1)
         place_count = len(self.places) + len(self._adding)
-        return place_count < min(len(self.queue), PLACES_MAX, share)
+        return place_count < min(len(self.queue), PLACES_MAX, places_per_lock)
 
     def _ask_for_place(self) -> None:
-        """If a place is missing, wake the newest idle waiter, which has the most time left."""
+        """If the client needs another place, wake a waiter to create it. Choose the newest idle
+        waiter, which has the most time left."""
         if self._needs_place():
             idle = [use for use in self.queue[-PLACES_MAX:] if use not in self._adding]
             if idle:
@@ -235,13 +246,15 @@ class _Holder:
         self._last: Session | None = None
         self._process = os.getpid()
         self._acquired: list[_Use] = []
-        """The result of `acquire`, until a `release` takes it."""
+        """The use that `acquire` has started, if any. `release` removes it."""
         self._block_owner: object = None
         """The thread or task whose `with` block holds the lease or lock. It is used to detect a
         deadlock."""
         self._uses: list[_Use] = []
-        """The current use, and the blocks that wait for its end. Only one use is current, so
-        that a holder that has lost the lock never sees the `guard` of its successor."""
+        """The current use, followed by the `with` blocks that wait until it ends.
+
+        Uses of one object never overlap. Otherwise a block that has lost the lock could read the
+        next holder's `guard`, and its writes would succeed."""
 
     @property
     def _current(self) -> _Use | None:
@@ -351,7 +364,8 @@ class _Holder:
     async def _new_session(self, use: _Use, deadline: float) -> tuple[Session, Any]:
         """Give the use a session, and return it with the result of `_begin`."""
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
-        # A single try has no deadline, so the client's timeout bounds its wait for a turn.
+        # With a timeout of 0, the deadline has already passed. In that case, wait for the semaphore
+        # for up to the client's timeout.
         queued_until = deadline_in(self._client._seconds if monotonic() >= deadline else 0.0)
         semaphores = self._client.transport.semaphores
         name = Session, self._client._endpoint
@@ -440,10 +454,10 @@ class _Holder:
             return
         use = self._uses[0]
         if isinstance(error, SystemExit) and not error.code:
-            error = None  # the program must not report success after a loss
+            error = None  # treat `sys.exit(0)` as a normal end, so that a lost lock raises
         if error is None or isinstance(error, Exception):
             loss = await self._check_and_end(use, self._client._seconds)
-        elif isinstance(error, GeneratorExit):  # the garbage collector may call, and can't wait
+        elif isinstance(error, GeneratorExit):  # don't wait: this may run in the garbage collector
             loss = LOST if use.session and use.session.is_lost else None
             await self._end(use, 0.0)
         else:  # cancelled or interrupted
@@ -499,6 +513,8 @@ class Lease(_Holder):
         self._run(self._current, self._exit(error))
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        """Decorate `function`, so that each call holds the lease or lock. Raises TypeError for a
+        coroutine function or a generator function."""
         kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
         if any(is_kind(function) for is_kind in kinds):
             raise TypeError(RUNS_LATER)
@@ -553,7 +569,7 @@ class AsyncLease(_Holder):
         return call
 
 
-class _Queued(_Holder):
+class _LockBase(_Holder):
     """The base class of locks and elections."""
 
     def __init__(
@@ -640,7 +656,8 @@ class _Queued(_Holder):
                     await self._pause_after_loss(place, answer_by)
 
     async def _become_first(self, use: _Use, waiters: _Waiters, deadline: float) -> bool:
-        """Wait for the client's earlier waiters, and add missing places meanwhile."""
+        """Wait until `use` is the first of this client's waiters, and create missing places
+        meanwhile. Return False at the deadline."""
         is_new = True
         while waiters.queue[0] is not use:
             if monotonic() < deadline and waiters.reserve(use):
@@ -691,16 +708,16 @@ class _Queued(_Holder):
             session.end()
             return None
         index_of_get = 1 if response.succeeded else 0
-        own = response.responses[index_of_get].response_range.kvs[0]
-        session.revision = own.create_revision
+        own_key = response.responses[index_of_get].response_range.kvs[0]
+        session.revision = own_key.create_revision
         return response
 
     async def _check(self, place: Session, answer_by: float) -> Any:
         """Read the lock's queue up to `place`.
 
         On a slow link, every waiter may be cancelled before its response arrives. So after an
-        interrupted read, the next read runs in a separate thread. It survives a cancellation, and
-        the next waiter can use its response."""
+        interrupted read, the next read runs in a separate thread. A cancellation doesn't stop that
+        thread, so the next waiter can use its response."""
         if place.is_being_checked and not place.check:
             until = deadline_in(ATTEMPT_SECONDS)
             place.check = in_thread(lambda: run(self._read_queue(place, until)))
@@ -740,10 +757,10 @@ class _Queued(_Holder):
         if monotonic() >= deadline:
             return False
         with closing(session.watch_deletion(key, header.revision, session.wakeups.put)):
-            is_certain = await session.wakeups.take(min(deadline, deadline_in(RECHECK_SECONDS)))
-        if is_certain is False:  # the watch has failed
+            was_woken = await session.wakeups.take(min(deadline, deadline_in(RECHECK_SECONDS)))
+        if was_woken is False:  # the watch has failed
             await sleep(RETRY_SECONDS)
-        return is_certain is not None or monotonic() < deadline
+        return was_woken is not None or monotonic() < deadline
 
     async def _proclaim(self, value: Text) -> None:
         put = Put(self._session.key, value, self.id)
@@ -760,7 +777,7 @@ class _Queued(_Holder):
         log.warning("The lock %s %s", self._describe(), loss)
 
 
-class Lock(_Queued, Lease):
+class Lock(_LockBase, Lease):
     """A lock, used like a `Lease`. It isn't reentrant.
 
     If the lock isn't obtained in time, `with` raises TimeoutError, and `acquire` returns False. A
@@ -771,7 +788,7 @@ class Lock(_Queued, Lease):
     is still held."""
 
 
-class AsyncLock(_Queued, AsyncLease):
+class AsyncLock(_LockBase, AsyncLease):
     """A `Lock` for `async with` and for coroutine functions."""
 
 
@@ -804,7 +821,7 @@ async def oldest_key(client: KeyCalls, name: Text) -> rpc.RangeResponse:
 
 
 class Leaders:
-    """The successive leaders of an election, and None for times without one."""
+    """Follows an election. `current` is the leader's key, or None while there is no leader."""
 
     def __init__(self, client: KeyCalls, name: Text) -> None:
         self.current: KeyValue | None = None
@@ -836,6 +853,7 @@ class Leaders:
             self._watch.close()
 
     async def _follow(self, client: KeyCalls) -> None:
+        """Read the leader and watch its key. Without a leader, watch for the first candidate."""
         response = await oldest_key(client, self._name)
         self.close()
         leader = self.current = response.kvs[0] if response.kvs else None

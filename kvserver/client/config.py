@@ -28,8 +28,8 @@ class Endpoint:
 
     @classmethod
     def parse(cls, text: str) -> Endpoint:
-        """Parse `http://host:port`, `https://host:port` or `host:port`. Raises ValueError with the
-        reason."""
+        """Parse `http://host:port`, `https://host:port` or `host:port`. The default port is 2379.
+        Raises ValueError for any other text."""
         url = text.strip() if "://" in text else f"http://{text.strip()}"
         parts = urlsplit(url)
         if parts.scheme not in {"http", "https"}:
@@ -47,7 +47,9 @@ class Endpoint:
     @classmethod
     def of_flag(cls, text: str, *, prefers_tls: bool) -> Endpoint:
         """Parse an endpoint in any form that etcd's tools accept, such as a URL, a Unix socket or
-        only a port. `prefers_tls` decides on TLS if the text doesn't. Raises ValueError."""
+        only a port. Raises ValueError if `text` has none of these forms.
+
+        With `prefers_tls`, the endpoint uses TLS unless `text` begins with `http://`."""
         scheme, _, path = text.partition(":")
         if scheme in ("unix", "unixs"):
             return cls(path.removeprefix("//"), 0, prefers_tls or scheme == "unixs", is_socket=True)
@@ -114,7 +116,7 @@ class ClientConfig:
     """An auth token to send with every call instead of signing in, such as an external JWT."""
     timeout_seconds: float = 10.0
     waits_for_ready: bool = False
-    """Whether a call waits for up to its timeout while no member is reachable, or fails at once."""
+    """If true, a call waits up to its timeout for a reachable member, instead of failing."""
     connect_seconds: float = 2.0
     """Maximum time for an endpoint to answer the first call."""
     receive_bytes_max: int = MESSAGE_BYTES_MAX
@@ -142,8 +144,8 @@ class ClientConfig:
     ) -> ClientConfig:
         """Return the settings for the arguments of `Client`. Raises TypeError for an unknown
         option, ValueError for an invalid value, and OSError for a file that can't be read."""
-        is_complete = isinstance(endpoints, ClientConfig)
-        if unknown := [name for name in options if is_complete or name not in OPTION_NAMES]:
+        allowed_names = () if isinstance(endpoints, ClientConfig) else OPTION_NAMES
+        if unknown := [name for name in options if name not in allowed_names]:
             raise TypeError(f"unexpected keyword argument {unknown[0]!r}")
         if isinstance(endpoints, ClientConfig):
             return endpoints
@@ -185,7 +187,8 @@ class ClientConfig:
         return self
 
     def endpoint(self, text: str) -> Endpoint:
-        """Parse another address of this cluster. Without a scheme, it uses TLS if the others do."""
+        """Parse the address of a member of this cluster. An address without a scheme uses TLS if
+        any of `endpoints` does. Raises ValueError for an invalid address."""
         return Endpoint.of_flag(text, prefers_tls=any(other.is_tls for other in self.endpoints))
 
 

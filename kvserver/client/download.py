@@ -20,7 +20,9 @@ from kvserver.client.waiting import run
 
 class Download:
     """A server stream from one member. Iterate over it in one thread; `cancel` is thread-safe.
-    The constructor waits for the first message, and renews an auth token that is rejected."""
+
+    The constructor waits for the first message, and signs in again if the auth token is rejected.
+    It raises `CallFailed` if the stream can't be opened. `seconds` limits the whole download."""
 
     def __init__(
         self,
@@ -37,6 +39,7 @@ class Download:
         async def start(_: Metadata) -> Iterator[Any]:
             self._call = transport.stream(endpoint, select_method, request, seconds)
             responses = self._receive()
+            # Read the first message here, so that `with_token` sees a rejection of the token.
             return chain(list(islice(responses, 1)), responses)
 
         try:

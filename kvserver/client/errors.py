@@ -1,4 +1,7 @@
-"""The client's exceptions."""
+"""The client's exceptions, and the rules that classify a failed call.
+
+A gRPC status code alone often doesn't show whether a write was applied, or whether another member
+could succeed. So the rules also look for known texts of etcd and gRPC in the error message."""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ PROPOSAL_DROPPED = "raft proposal dropped"
 NO_CONNECTION = "failed to connect to all addresses"
 """The beginning of gRPC's error for a call that has reached no server."""
 MOVED = "the member does not answer any more"
-"""The error of a read or watch that the monitor has cancelled, so that it is sent again."""
+"""The error of a read or watch that the client has cancelled in order to send it again, usually to
+another member."""
 OTHER_CLUSTER = "the endpoint belongs to another cluster"
 NOT_A_MEMBER = (
     "Received http2 header with status",
@@ -59,7 +63,8 @@ CODES_BY_MESSAGE = {
     for kind in RequestError.__subclasses__()
     if kind.message.startswith("etcdserver: ")
 } | {"context deadline exceeded": Code.DEADLINE_EXCEEDED}
-"""The codes of etcd's errors, for those that arrive as UNKNOWN from 3.4 or its gRPC proxy."""
+"""The correct code for each of etcd's messages. etcd 3.4 and etcd's gRPC proxy send some of these
+errors with the code UNKNOWN."""
 NOT_A_CLIENT_PORT = "this is not a client port of Keydeck or etcd"
 CLIENT_REJECTED = "the client certificate is missing or was rejected"
 CONNECTION_REASONS = {
@@ -157,7 +162,7 @@ class TlsFailed(Unavailable):
     """A TLS connection was refused, by the client or by the member. `message` says why."""
 
     affects_all = True
-    """Whether all endpoints have such a problem, so that waiting is pointless."""
+    """Whether TLS fails at every endpoint. If so, waiting for another member doesn't help."""
 
 
 class OutcomeUnknown(CallFailed):
@@ -175,12 +180,12 @@ class Compacted(CallFailed):
 
 class Rewound(Compacted):
     """A watch can't continue, because the cluster's revision has gone back or its ID has changed.
-    It was restored or replaced. As after any `Compacted`, read the keys again."""
+    The cluster was restored or replaced. As after any `Compacted`, read the keys again."""
 
 
 class LockLost(ClientError):
-    """A lock or a leadership was lost before the end of its `with` block, or couldn't be checked
-    there. Another client may have held it meanwhile."""
+    """At the end of a `with` block, the lock or leadership had been lost, or couldn't be verified.
+    Another client may have held it while the block ran."""
 
 
 def _exception_class(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
@@ -204,8 +209,8 @@ def _is_from_other_server(code: Code, message: str) -> bool:
 
 
 def is_token_expired(failure: CallFailed) -> bool:
-    """Whether a call failed because its auth token is no longer valid, for example after a member's
-    restart or a change of users or roles (spec/auth.md §2, §8), or because it had none."""
+    """Whether a call failed because its auth token is missing or no longer valid. A token can
+    become invalid when a member restarts, or when users or roles change (spec/auth.md §2, §8)."""
     is_rejected = failure.message.endswith((*TOKEN_FAILURES, "user name is empty"))
     return is_rejected or failure.code is Code.UNAUTHENTICATED
 
@@ -235,7 +240,7 @@ def client_closed(endpoint: str, *, is_sent_write: bool = False) -> CallFailed:
 
 
 def no_answer(endpoint: str) -> CallFailed:
-    """Return the error for a request that wasn't sent, because the probes were unanswered."""
+    """Return the error for a request that wasn't sent, because no member has responded."""
     text = "no endpoint answers: Deadline Exceeded"
     return CallFailed(Code.UNAVAILABLE, text, endpoint, was_sent=False)
 

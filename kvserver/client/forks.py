@@ -1,8 +1,12 @@
 """Lets a process fork while its clients are idle, as gunicorn and `multiprocessing` do.
 
-gRPC skips its own preparation for a fork while any thread is in a call, and in older releases an
-inherited connection can break the child's connections. So idle clients end their threads and close
-their channels first. If a client is in use, the fork proceeds, and calls in the child raise."""
+gRPC has two problems with a fork:
+
+- It skips its own preparation for the fork while any thread is in a call.
+- In older releases, an inherited connection can break the child's connections.
+
+So before a fork, idle clients end their threads and close their channels. If a client is in use,
+the process still forks, but every call in the child raises RuntimeError."""
 
 from __future__ import annotations
 
@@ -34,9 +38,10 @@ class Forkable(Protocol):
 
 
 is_grpc_usable = True
+"""False in a child process that was forked while a client was in use."""
 _transports = weakref.WeakSet[Forkable]()
 _is_prepared = False
-"""Whether `_before_fork` has run. uWSGI may call only the child's hook."""
+"""Whether `_before_fork` has run. uWSGI may skip it, and call only `_after_fork_in_child`."""
 _inherited: list[object] = []
 """The parent's channels and streams. A child keeps them, because closing them hangs."""
 

@@ -159,7 +159,7 @@ class KeyCalls(Calls):
         except CallFailed as failure:
             if isinstance(failure, Unavailable | Denied):
                 raise
-        # etcd's gRPC proxy ends that call without a response.
+        # etcd's gRPC proxy ends the call above without a response, so try again with a stream.
         at_proxy = self.read(renewal_at_proxy, request)
         return await result_of(in_thread(lambda: run(at_proxy)))
 
@@ -206,7 +206,8 @@ class Pages:
         self._growth = PAGE_GROWTH_MAX
 
     async def next(self) -> Sequence[KeyValue]:
-        """Return the next keys, or an empty sequence at the end. Raises `CallFailed`."""
+        """Return the next keys, or an empty sequence at the end. Raises `Compacted` if the revision
+        has been compacted, and another `CallFailed` if the page can't be read."""
         while self._limit:
             began_at = monotonic()
             try:
@@ -221,7 +222,8 @@ class Pages:
                 may_be_large = failure.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
                 if not may_be_large or self._limit == 1:
                     raise
-                # Pages grow slowly from now on: an abandoned page still uses bandwidth.
+                # Retry with fewer keys. From now on, let pages grow only slowly, because each page
+                # that fails wastes bandwidth.
                 self._limit = max(1, self._limit // 8)
                 self._growth = PAGE_GROWTH_AFTER_FAILURE
                 continue

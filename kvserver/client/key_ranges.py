@@ -34,8 +34,8 @@ class KeyRange:
 
     @property
     def range_end(self) -> bytes:
-        """The `range_end` for a request. It is empty for a single key, which servers watch
-        faster."""
+        """The `range_end` for a request. It is empty if the range is a single key, because
+        servers watch a single key faster than a range."""
         return b"" if self.end == after(self.start) and self.has_end else self.end
 
     def __contains__(self, key: bytes) -> bool:

@@ -1,14 +1,20 @@
-"""Chooses the member that a client uses.
+"""Chooses the member that gets a client's calls (the *current member*), and fails over.
 
-The monitor probes the current member with a linearizable read. If that fails or is late, it probes
-all endpoints on new channels, which also resolves their names and reads the certificates again. It
-moves the client if one of them does better than the current member.
+A *check* has up to three steps:
 
-The client belongs to the cluster that answered first. An endpoint with another cluster ID is used
-only if no voter with the known ID answers, as after a restore.
+1. *Probe* the current member: send it a linearizable read, which succeeds only with a quorum.
+2. If the probe fails or is *late* (unanswered for half a second), *search*: probe all endpoints.
+   A search opens new channels, so host names are resolved and certificates are read again.
+3. If another member has a better `Health`, *move*: make that member the current member.
 
-A check runs only when a call is late, fails or is cancelled, when a write needs one, and while a
-watch is idle. A client without calls sends nothing and has no thread."""
+A check runs only in these cases, so a client without calls sends nothing and has no thread:
+
+- A call is late, fails or is cancelled.
+- A write is about to be sent, and the member hasn't recently shown that it has a quorum.
+- A watch is idle.
+
+The client belongs to the cluster that answered first. A member with another cluster ID is
+*foreign*. It is used only if no voter of the client's cluster answers, as after a restore."""
 
 from __future__ import annotations
 
@@ -21,7 +27,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
-from kvserver.client.channels import Channels, Current
+from kvserver.client.channels import Channels, CurrentChannel
 from kvserver.client.errors import (
     CLIENT_REJECTED,
     NO_CONNECTION,
@@ -43,8 +49,8 @@ from kvserver.proto import rpc_pb2
 IDENTIFY = rpc_pb2.TxnRequest()
 """A request whose response has the cluster ID. It needs neither a user nor a quorum."""
 PROBE_KEY_BYTES_MAX = 1024
-"""Keeps a probe below the size limits. An error about its size wouldn't show whether the member has
-a quorum."""
+"""The key of a probe is cut to this length. A probe that was rejected for its size wouldn't show
+whether the member has a quorum."""
 LATE_SECONDS = 0.5
 """The age at which an unanswered call causes a check."""
 PROBE_LATE_SECONDS = 0.5
@@ -69,7 +75,7 @@ class Health(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class CheckResult:
     """The current member's health after a check, and the reason if it isn't serving."""
 
     health: Health
@@ -77,18 +83,18 @@ class Result:
 
 
 @dataclass(eq=False, slots=True)
-class Pending:
+class PendingCall:
     """A call in progress."""
 
     deadline: float
     raft_term: int = 0
-    """For a read: the last known term at its start, if any."""
+    """The last known raft term when a read began. It is 0 for other calls, or if none was known."""
     began_at: float = field(default_factory=monotonic)
     thread: threading.Thread = field(default_factory=threading.current_thread)
 
 
 @dataclass(slots=True)
-class Known:
+class KnownCluster:
     """The facts that a client's transport and monitor have learned about their cluster."""
 
     cluster_id: int = 0
@@ -103,17 +109,19 @@ class Known:
 
     def probe(self) -> rpc_pb2.RangeRequest:
         """Return the request for a probe. It reads a key that the user is probably allowed to read,
-        because members count denials as errors. A denial also proves a quorum, because a member
-        checks permissions after it has confirmed the read."""
+        because members count denials as errors.
+
+        A denied probe still proves a quorum, because a member checks permissions only after it has
+        received the read index."""
         key = self.readable_key or self.written_key or b"\0"
         return rpc_pb2.RangeRequest(key=key[:PROBE_KEY_BYTES_MAX], count_only=True)
 
 
 class Monitor:
-    """Checks the current member in a thread, and replaces it. Thread-safe."""
+    """Checks the current member in a thread, and moves the client if needed. Thread-safe."""
 
-    def __init__(self, channels: Channels, known: Known) -> None:
-        self.last = Result(Health.NO_ANSWER)
+    def __init__(self, channels: Channels, known: KnownCluster) -> None:
+        self.last = CheckResult(Health.NO_ANSWER)
         self.raft_term = 0
         """The term in the last response; 0 until there has been one."""
         self.is_token_rejected = False
@@ -121,11 +129,11 @@ class Monitor:
         self._channels = channels
         self._known = known
         self._reported_ids: set[int | None] = set()
-        self._pending: set[Pending] = set()
+        self._pending: set[PendingCall] = set()
         self._fresh_until: dict[int, float] = {}
-        """The time until which `is_fresh` is true. The only key is `Channels.moves`, so a move to
-        another member invalidates the entry."""
-        self._next_result = Inbox[Result]()
+        """At most one entry: a value of `Channels.moves`, and the time until which `is_fresh` is
+        true. A move changes `Channels.moves`, so the entry doesn't apply to the new member."""
+        self._next_result = Inbox[CheckResult]()
         self._wakeups = Inbox[None]()
         self._is_requested = False
         self._checked_at = -math.inf
@@ -157,16 +165,17 @@ class Monitor:
         another member."""
         self._fresh_until = {moves: monotonic() + FRESH_SECONDS}
 
-    def begin(self, call: Pending) -> None:
-        """Register a call until `end`. While the call is late, the member is checked regularly."""
+    def begin(self, call: PendingCall) -> None:
+        """Track a call until `end` is called. While the call is late, the member is checked
+        regularly."""
         with self._lock:
             self._pending.add(call)
             self._start_thread()
 
-    def end(self, call: Pending) -> None:
+    def end(self, call: PendingCall) -> None:
         self._pending.discard(call)
 
-    def request_check(self) -> Inbox[Result]:
+    def request_check(self) -> Inbox[CheckResult]:
         """Start a check unless one is running, and return the inbox for its result. Writes wait
         for that result."""
         with self._lock:
@@ -175,14 +184,14 @@ class Monitor:
             self._wakeups.put(None)
             result = self._next_result
             if not self._start_thread():  # let an exit handler make its calls without a probe
-                self._publish(Result(Health.SERVING))
+                self._publish(CheckResult(Health.SERVING))
             return result
 
-    async def check(self, deadline: float) -> Result | None:
+    async def check(self, deadline: float) -> CheckResult | None:
         """Request a check and return its result; None at the deadline. Raises `CallFailed` if the
         client is closed, and RuntimeError after an unsafe fork."""
         self._channels.require_open()
-        call = Pending(deadline)
+        call = PendingCall(deadline)
         try:
             self.begin(call)
             result = self.request_check()
@@ -212,7 +221,7 @@ class Monitor:
                 self._thread_token = thread_token
         return self._thread_token is not None
 
-    def _publish(self, result: Result) -> None:
+    def _publish(self, result: CheckResult) -> None:
         with self._lock:
             self.last = result
             self._checked_at = monotonic()
@@ -232,7 +241,7 @@ class Monitor:
                 result = self._check()
             except Exception as error:  # usually, the client was closed during the check
                 failure = CallFailed(Code.UNAVAILABLE, str(error), "", was_sent=False)
-                result = Result(Health.NO_ANSWER, failure)
+                result = CheckResult(Health.NO_ANSWER, failure)
             self._publish(result)
             # Pause after a failure, to limit the rate of new connections.
             if result.failure:
@@ -250,7 +259,7 @@ class Monitor:
         run(self._wakeups.wait(monotonic() + TICK_SECONDS))
         self._wakeups.items.clear()
 
-    def _late_calls(self) -> list[Pending]:
+    def _late_calls(self) -> list[PendingCall]:
         late = []
         for call in self._pending.copy():
             # Remove expired calls, because an exception from a signal handler can skip `end`.
@@ -260,7 +269,8 @@ class Monitor:
                 late.append(call)
         return late
 
-    def _check(self) -> Result:
+    def _check(self) -> CheckResult:
+        """Run one check: probe the current member, and search and move if necessary."""
         channels = self._channels
         with ExitStack() as stack:
 
@@ -271,9 +281,10 @@ class Monitor:
                 return stack.enter_context(closing(candidate))
 
             moves = channels.moves
-            # Other endpoints get no token: etcd may hold a call with a token of another cluster.
+            # Send the auth token only to the current member. Other endpoints may be foreign, and
+            # etcd may leave a call unanswered if its token is from another cluster.
             token = channels.config.token or self._known.token
-            current = probe(channels.take(Current.CONTROL), token)
+            current = probe(channels.take(CurrentChannel.CONTROL), token)
             candidates = [current]
             self._wait_until_late(current)
             if self._needs_search(current):
@@ -292,14 +303,14 @@ class Monitor:
                 moves += 1
             self._adopt_cluster(best)
         if best.health is not Health.SERVING:
-            return Result(best.health, self._most_useful_error(candidates))
+            return CheckResult(best.health, self._most_useful_error(candidates))
         self.confirm(moves)
         self.raft_term = best.raft_term or self.raft_term
         # Send late reads again after an election, because a follower of etcd 3.4 never answers a
         # read that was in progress when its leader stopped.
         if best is current and self._has_late_read_of_earlier_term():
             channels.restart_reads()
-        return Result(Health.SERVING)
+        return CheckResult(Health.SERVING)
 
     def _has_late_read_of_earlier_term(self) -> bool:
         return any(0 < call.raft_term < self.raft_term for call in self._late_calls())
@@ -363,8 +374,8 @@ class Monitor:
                 return
             if all(candidate.has_result for candidate in candidates):
                 break
-            # If only a learner and another cluster have responded, keep waiting. A learner reports
-            # no cluster ID, so only the remaining members can rule out a restore.
+            # If only a learner and a foreign member have responded, keep waiting. A learner reports
+            # no cluster ID, so only the remaining members can show that our cluster still exists.
             may_be_restored = health is Health.LEARNER and own != candidates
             if health > Health.NO_ANSWER and monotonic() >= give_up_at and not may_be_restored:
                 break
@@ -383,7 +394,8 @@ class Monitor:
         tls_failures = [failure for failure in failures if isinstance(failure, TlsFailed)]
         if tls_failures:
             first = tls_failures[0]
-            # If the certificate has worked before, this may be a proxy that can't reach its member.
+            # If a member has responded before, the client's certificate is probably fine. A proxy
+            # that can't reach its member can look like a server that rejects the certificate.
             is_in_doubt = first.message == CLIENT_REJECTED and self.raft_term > 0
             first.affects_all = len(tls_failures) == len(failures) and not is_in_doubt
             return first
@@ -391,29 +403,30 @@ class Monitor:
         if are_alike and failures[0].message.startswith(NO_CONNECTION):
             tried = ", ".join(sorted(map(str, by_endpoint)))
             return CallFailed(Code.UNAVAILABLE, failures[0].message, tried, was_sent=False)
-        of_voters = [failure for failure in failures if failure.message != NOT_FOR_LEARNER]
-        return (of_voters or failures)[-1]
+        voter_failures = [failure for failure in failures if failure.message != NOT_FOR_LEARNER]
+        return (voter_failures or failures)[-1]
 
 
 def _is_cluster_replaced(candidates: list[_Candidate]) -> bool:
     """Whether each candidate belongs to another cluster, or has failed without reporting an ID."""
-    others = [candidate for candidate in candidates if not candidate.is_foreign]
+    not_foreign = [candidate for candidate in candidates if not candidate.is_foreign]
     return all(
-        other.has_result and not other.cluster_id and other.health < Health.NO_QUORUM
-        for other in others
+        candidate.has_result and not candidate.cluster_id and candidate.health < Health.NO_QUORUM
+        for candidate in not_foreign
     )
 
 
 class _Candidate:
-    """The probes of one channel during a check. A late or failed probe is sent again, because a
-    follower may have forwarded it to a leader that has failed.
+    """A member that is probed through one channel during a check.
 
-    An error has no cluster ID, so `IDENTIFY` follows a probe that is refused or late."""
+    A late or failed probe is sent again, because a follower may have forwarded it to a leader that
+    has failed. Only a successful probe returns the member's cluster ID. So if a probe is refused or
+    late, the ID is requested separately, with `IDENTIFY`."""
 
     def __init__(
         self,
         stubs: Stubs,
-        known: Known,
+        known: KnownCluster,
         token: str | None,
         timeout_seconds: float,
         wakeups: Inbox[None],
@@ -429,22 +442,22 @@ class _Candidate:
         self._metadata = (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
         self._timeout_seconds = timeout_seconds
         self._wakeups = wakeups
-        self._probed: Health | None = None
+        self._probe_health: Health | None = None
         self._probes: list[Any] = []
         self._identification: Any = None
         self._send()
 
     @property
     def health(self) -> Health:
-        if self._probed is None or self.cluster_id is None:
+        if self._probe_health is None or self.cluster_id is None:
             return Health.NO_ANSWER
-        return self._probed
+        return self._probe_health
 
     @property
     def has_result(self) -> bool:
         """Whether `health` is known: a probe has ended, and the cluster ID has arrived if it is
         needed."""
-        return self._probed is self.health
+        return self._probe_health is self.health
 
     @property
     def is_foreign(self) -> bool:
@@ -455,13 +468,13 @@ class _Candidate:
         if self.cluster_id is None and self._identification and self._identification.done():
             self._record_identification()
         for probe in [*self._probes]:
-            if probe.done() and self._probed is not Health.SERVING:
+            if probe.done() and self._probe_health is not Health.SERVING:
                 self._probes.remove(probe)
                 self._record(probe)
         is_late = monotonic() >= self._sent_at + PROBE_LATE_SECONDS
-        if is_late and self._probed is not Health.SERVING:
+        if is_late and self._probe_health is not Health.SERVING:
             self._send()
-        has_answered = self._probed not in (None, Health.NO_ANSWER)
+        has_answered = self._probe_health not in (None, Health.NO_ANSWER)
         if self.cluster_id is None and not self._identification and (has_answered or is_late):
             self._identification = self._start(self.stubs.kv.Txn, IDENTIFY, ())
 
@@ -484,29 +497,29 @@ class _Candidate:
         failure = failure_of(probe, str(self.stubs.endpoint))
         if failure is None:
             header = probe.result().header
-            self._probed = Health.SERVING
+            self._probe_health = Health.SERVING
             self.raft_term = header.raft_term
             self.cluster_id = header.cluster_id
         elif not is_member_at_fault(failure):  # a denial, or the CORRUPT alarm
-            self._probed = Health.SERVING
+            self._probe_health = Health.SERVING
             self.is_token_rejected = is_token_expired(failure)
         elif failure.code is not Code.DEADLINE_EXCEEDED:
             self.failure = failure
             if failure.message == NOT_FOR_LEARNER:
-                self._probed = Health.LEARNER
+                self._probe_health = Health.LEARNER
             elif failure.message.startswith("etcdserver: "):
-                self._probed = Health.NO_QUORUM
+                self._probe_health = Health.NO_QUORUM
             else:
-                self._probed = Health.NO_ANSWER
-        elif self._probed is None:
-            self._probed = Health.NO_ANSWER
+                self._probe_health = Health.NO_ANSWER
+        elif self._probe_health is None:
+            self._probe_health = Health.NO_ANSWER
 
     def _record_identification(self) -> None:
         failure = failure_of(self._identification, str(self.stubs.endpoint))
         if failure is None:
             self.cluster_id = self._identification.result().header.cluster_id
         elif is_unreachable(failure) or failure.code is Code.DEADLINE_EXCEEDED:
-            self._probed = Health.NO_ANSWER
+            self._probe_health = Health.NO_ANSWER
         else:
             self.cluster_id = 0
         self._identification = None

@@ -1,7 +1,8 @@
-"""Sends a promotion to the leader (spec/cluster.md §3.4).
+"""Sends the request that promotes a learner directly to the leader (spec/cluster.md §3.4).
 
-A follower forwards a promotion without the caller's certificate, and in older releases without its
-token. With authentication, an etcd leader then refuses it, and the caller sees only a timeout."""
+An etcd follower would forward the request without the caller's certificate, and in older releases
+also without the caller's token. If authentication is enabled, the leader then refuses the request,
+and the caller sees only a timeout."""
 
 from __future__ import annotations
 
@@ -19,12 +20,13 @@ from kvserver.errors import Code, Timeout
 from kvserver.proto import rpc_pb2 as rpc
 
 CONNECTIONS_MAX = 10
-"""How often an endpoint is tried. A load balancer chooses a member for each connection."""
+"""The maximum number of connections to one endpoint while looking for the leader. Behind a load
+balancer, each connection may reach a different member."""
 
 
 async def promote(transport: Transport, request: rpc.MemberPromoteRequest, seconds: float) -> Any:
     """Send the request once: to the leader if this client reaches it, and else to any member.
-    Raises `CallFailed`."""
+    Raises `CallFailed` if the promotion is refused, or doesn't finish within `seconds`."""
     deadline = monotonic() + seconds
     listing = rpc.MemberListRequest(linearizable=True)  # waits for an election to end
     listed = await transport.read(lambda stubs: stubs.cluster.MemberList, listing, seconds)
@@ -58,7 +60,7 @@ async def _connect_to_member(
     transport: Transport, opened: ExitStack, member: rpc.Member, cluster_id: int, seconds: float
 ) -> Stubs | None:
     """Return a channel on which `member` responds, or None after at most `seconds`. All channels
-    stay open until `opened` ends."""
+    stay open until the caller closes the stack `opened`."""
     deadline = monotonic() + seconds
     metadata = transport.metadata(signs_in=False)
     ended = Inbox[Any]()

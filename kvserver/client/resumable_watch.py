@@ -1,9 +1,14 @@
-"""Watches that reconnect after errors without missing events. All watches of a client share one
-stream and one thread.
+"""Watches that reconnect after errors without missing events.
 
-A watch resumes after the last event that it has received, on any member that answers. If the next
-events were compacted meanwhile, it yields a `Gap` and continues after them. A permanent error
-raises `CallFailed`."""
+A `ResumableWatch` continues after the last event that it has received, on any member that answers.
+It raises `CallFailed` only for a permanent error. Its reader gets four kinds of *updates*:
+
+- `Events`: the next events.
+- `Progress`: the watch is established, and has reached a revision.
+- `Resuming`: the stream has failed, and will be reopened.
+- `Gap`: some events were compacted before they were received. The watch continues after them.
+
+All watches of a client share one gRPC stream, and one thread that reads it (`_SharedStream`)."""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ READ_SECONDS_MIN = 5.0
 DENIED_SECONDS_MAX = 30.0
 """How long a refused watch is retried with new auth tokens, if the user can read its keys."""
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
-"""The memory for a watch's unread events, not counting the last response."""
+"""The memory limit for a watch's unread events. The last response may exceed it."""
 EVENT_OVERHEAD_BYTES = 200
 """The memory of an event in addition to its encoding."""
 UNREAD_UPDATES_BEFORE_MERGE = 16
@@ -129,7 +134,8 @@ class ResumableWatch:
         reached: int = 0,
         on_change: Callable[[bool], object] | None = None,
     ) -> None:
-        """The watch raises `Rewound` if the cluster's revision is below `reached`."""
+        """`start` is the first revision to deliver. `reached` is a revision that the cluster is
+        known to have reached: if its revision is lower, the watch raises `Rewound`."""
         assert start > 0, "a resumable watch begins at a known revision"
         self.next_revision = start
         self.is_closed = False
@@ -207,7 +213,7 @@ class ResumableWatch:
 
 
 class _Subscription:
-    """The position of one watch, as the thread of the stream sees it."""
+    """The state of one watch on the shared stream. `position` is the next revision to receive."""
 
     def __init__(
         self,
@@ -313,7 +319,7 @@ class _SharedStream:
         self._thread_token: object = None
         """A token that identifies the current thread. If an exception interrupts the start of a
         thread, its token isn't stored here, and that thread exits at once."""
-        self._pause = PAUSE_SECONDS
+        self._pause_seconds = PAUSE_SECONDS
         self._tick_at = 0.0
         self._used_at = 0.0
         self._extra_progress_at = 0.0
@@ -356,7 +362,7 @@ class _SharedStream:
     def drop(self, watch: _Subscription, update: WatchUpdate) -> None:
         size_bytes = update.size_bytes if isinstance(update, Events) else 0
         with self._lock:
-            if watch.updates.items[0] is update:  # a newer state may have replaced it
+            if watch.updates.items[0] is update:  # a newer status may have replaced the update
                 watch.unread_bytes -= size_bytes
                 # Use `del` instead of `popleft()`, because Python may run a signal handler after a
                 # call. If that handler raised, the caller would lose the update.
@@ -384,9 +390,9 @@ class _SharedStream:
             return
         self._uncreated.append(watch)
         if len(self._uncreated) == 1:
-            # Request progress for the existing watches before the new one is created. After a watch
-            # starts at the next revision, the member ignores progress requests until the next write
-            # (spec/watch.md W11). With frequent new watches, it would never answer.
+            # Request progress before creating the new watch. While a watch starts at a revision
+            # that doesn't exist yet, the member ignores progress requests (spec/watch.md W11). If
+            # such watches are created often, the existing watches would otherwise never advance.
             if self._trusts_progress and self._by_id and monotonic() >= self._extra_progress_at:
                 self._extra_progress_at = monotonic() + PROGRESS_SECONDS / 4
                 self.stream.request_progress()
@@ -422,9 +428,11 @@ class _SharedStream:
         """Whether the member's release answers progress requests correctly; None if unknown."""
         request = rpc_pb2.StatusRequest()
         seconds = self._transport.config.connect_seconds
-        ask = self._transport.send_to(endpoint, lambda s: s.maintenance.Status, request, seconds)
+        status_call = self._transport.send_to(
+            endpoint, lambda s: s.maintenance.Status, request, seconds
+        )
         try:
-            version = run(ask).version
+            version = run(status_call).version
         except CallFailed as error:
             # Only recent releases deny a Status call, so a denial proves a safe release.
             return True if isinstance(error, Denied) else None
@@ -453,11 +461,11 @@ class _SharedStream:
                     failure = self._transport.unavailable("the client is closed")
                 if failure:
                     self._handle_failure(failure)
-                    self._changed.wait_for(self._is_unneeded, self._pause)
-                    self._pause = min(self._pause * 2, PAUSE_SECONDS_MAX)
+                    self._changed.wait_for(self._is_unneeded, self._pause_seconds)
+                    self._pause_seconds = min(self._pause_seconds * 2, PAUSE_SECONDS_MAX)
                 if not self._watches:
                     self._thread_token = None
-                    self._pause = PAUSE_SECONDS
+                    self._pause_seconds = PAUSE_SECONDS
                     return
 
     def _is_unneeded(self) -> bool:
@@ -531,10 +539,11 @@ class _SharedStream:
         """Advance the watches after the response to a progress request.
 
         The response applies only to watches that existed when the request was sent. Either of two
-        facts proves that a watch existed. First, the revision has risen since the watch was
-        created. Second, more responses have arrived than requests were sent before the watch was
-        created. Each request gets at most one response, so this response answers a later
-        request."""
+        facts proves that a watch existed:
+
+        - The revision has risen since the watch was created.
+        - The number of responses exceeds the number of requests from before the watch's creation.
+          Each request gets at most one response, so this response answers a later request."""
         self._progress_responses += 1
         for watch in [*self._by_id.values()]:
             answers_later_request = self._progress_responses > watch.progress_requests_before_create
@@ -596,14 +605,14 @@ class _SharedStream:
             is_refusal = response.canceled and self._transport.config.user
             if is_refusal and self._needs_new_token(watch, error):
                 if self._new_token_at == math.inf:
-                    self._new_token_at = monotonic() + self._pause
-                    self._pause = min(self._pause * 2, TOKEN_PAUSE_SECONDS_MAX)
+                    self._new_token_at = monotonic() + self._pause_seconds
+                    self._pause_seconds = min(self._pause_seconds * 2, TOKEN_PAUSE_SECONDS_MAX)
                 return
             if is_member_at_fault(error) or (self._may_recover(error) and not response.canceled):
                 raise
             self._end(watch, error)
             return
-        self._pause = PAUSE_SECONDS
+        self._pause_seconds = PAUSE_SECONDS
         watch.denied_at = math.inf
         watch.created_revision = response.header.revision
         watch.deliver(Progress(watch.position))
@@ -620,13 +629,13 @@ class _SharedStream:
         key = watch.request.key or b"\0"
         end = watch.request.range_end
         try:
-            self._count(rpc_pb2.RangeRequest(key=key, range_end=end, serializable=True))
+            self._count_keys(rpc_pb2.RangeRequest(key=key, range_end=end, serializable=True))
         except Denied:
             return False
         watch.denied_at = min(watch.denied_at, monotonic())
         return monotonic() < watch.denied_at + DENIED_SECONDS_MAX
 
-    def _count(self, request: rpc_pb2.RangeRequest) -> Any:
+    def _count_keys(self, request: rpc_pb2.RangeRequest) -> Any:
         request.count_only = True
         seconds = min(max(self._transport.config.timeout_seconds, READ_SECONDS_MIN), SECONDS_MAX)
         return run(self._transport.read(lambda s: s.kv.Range, request, seconds))
@@ -637,7 +646,7 @@ class _SharedStream:
         seen = watch.seen
         # This member may just be lagging, so get the cluster's revision with a linearizable read.
         if header.revision < seen.revision:
-            header = self._count(rpc_pb2.RangeRequest(key=watch.request.key or b"\0")).header
+            header = self._count_keys(rpc_pb2.RangeRequest(key=watch.request.key or b"\0")).header
         if header.revision < seen.revision:
             text = f"the cluster's revision went back from {seen.revision} to {header.revision}"
         elif seen.cluster_id and header.cluster_id not in (0, seen.cluster_id):
@@ -662,7 +671,7 @@ class _SharedStream:
                 is_over = watch.is_ended or self._transport.is_closed
                 return is_over or watch.unread_bytes <= UNREAD_BYTES_MAX // 2
 
-            # While this thread waits, gRPC's flow control stops the member.
+            # While this thread waits, gRPC's flow control stops the member from sending.
             while not self._changed.wait_for(has_room, SLOW_READER_SECONDS):
                 if len(self._watches) > 1:
                     watch.is_paused = True

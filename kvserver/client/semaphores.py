@@ -1,7 +1,10 @@
-"""Semaphores that bound the calls in progress of an event loop, or of a `Background`.
+"""Limits how many calls one thread has in progress.
 
-With thousands of calls at once, the thread's own backlog would make them time out.
-`asyncio.Semaphore` can't be used, because the jobs of a `Background` have no event loop."""
+Two kinds of thread make many calls at once: an asyncio event loop, and a `Background`, which runs
+coroutines without an event loop (see `waiting.py`). With thousands of calls in progress, such a
+thread falls behind, and the calls time out. So further calls wait for a semaphore.
+
+`asyncio.Semaphore` can't be used here, because it needs an event loop."""
 
 from __future__ import annotations
 
@@ -26,8 +29,10 @@ class Semaphores:
     async def run(
         self, name: Hashable, count_max: int, call: Callable[[], Awaitable[T]], start_by: float
     ) -> T:
-        """Make a call when fewer than `count_max` with this name are in progress, in the order of
-        arrival. Raises `Unavailable` if it can't start before the time `start_by`."""
+        """Wait until fewer than `count_max` calls with this `name` are in progress, then run
+        `call`. Waiting calls start in the order of their arrival.
+
+        Raises `Unavailable` if the call can't start before the monotonic time `start_by`."""
         if is_blocking.get():  # each blocking call has its own thread
             return await call()
         loop = None if wake_job.get() else asyncio.get_running_loop()

@@ -1,6 +1,12 @@
-"""Keeps a client's leases alive, and revokes them. One thread does this for all leases, so that it
-continues while an event loop is blocked or a task is cancelled. No renewal waits for a
-revocation."""
+"""Renews and revokes the leases behind the `Lease`, `Lock` and `Election` objects.
+
+A *session* is one such lease, from its grant to its revocation. The session of a lock or election
+also has a key, which is attached to the lease. Until it gets the lock, the session is a *waiter*.
+A session is *lost* when the client can no longer rely on it, for example because the lease may
+have expired or the key was deleted.
+
+The `Keeper` renews and revokes all leases of a client in one background thread. So this work
+continues while an event loop is blocked, or after a task was cancelled."""
 
 from __future__ import annotations
 
@@ -40,15 +46,15 @@ T = TypeVar("T")
 
 RETRY_SECONDS = 0.2
 ATTEMPT_SECONDS = 2.0
-"""The timeout of the first attempt of a request. It is short because, if the leader has failed, a
-member holds a request for seven seconds, although a new leader is elected much earlier."""
+"""The timeout of the first attempt of a request. If the leader has failed, a member lets a request
+wait for seven seconds. A new leader is elected much earlier, so it is faster to try again."""
 RENEWALS_PER_TTL = 3
 RENEWAL_SECONDS_MAX = 20.0
 """The timeout of a renewal, unless the lease ends earlier."""
 CHECKED_KEYS_MAX = 100
 """How many keys of held locks one transaction checks."""
 CANCEL_SECONDS = 0.01
-"""The time that `close` gives to tasks that have just been cancelled, to leave their blocks."""
+"""How long the client's `close` waits, so that cancelled tasks can leave `async with` blocks."""
 RETRIES_PER_SECOND = 200
 """The limit for retried renewals and revocations, for all leases of a client together. Leases with
 a short time to live may exceed it."""
@@ -88,17 +94,19 @@ async def repeat(
 
 
 def _attempt_seconds(client: KeyCalls, failures: int) -> float:
-    """Return the timeout of an attempt, which grows with each failure up to the client's."""
+    """Return an attempt's timeout. It grows with each failure, up to the client's timeout."""
     grown = ATTEMPT_SECONDS * 1.5 ** min(failures, 20)
     return min(grown, max(client._seconds, ATTEMPT_SECONDS))
 
 
 class Session:
-    """One lease from its grant to its revocation, and the key of a lock on it. The client chooses
-    the ID, so that it can repeat the grant.
+    """One lease, from its grant to its revocation. For a lock, `key` is the lock's key, and
+    `revision` is the revision that created the key.
 
-    A lease whose grant was never confirmed has no keys, and is left to expire. Otherwise each
-    attempt during an outage would leave a revocation to repeat."""
+    The client chooses the lease's ID, so that it can safely repeat the grant.
+
+    If the grant was never confirmed, the lease has no keys, so it is left to expire. Revoking such
+    leases would add one more background job for each failed attempt during an outage."""
 
     def __init__(self, client: KeyCalls, ttl_seconds: int) -> None:
         require_threads()
@@ -112,9 +120,9 @@ class Session:
         self.ended = Inbox[None]()
         self.revoked = Inbox[None]()
         self.wakeups = Inbox[bool]()
-        """For a waiting lock: gets an item when its predecessor or this session may have ended."""
+        """Wakes a waiter when the key ahead of it may have been deleted, or this session ends."""
         self.check: Future[Any] | None = None
-        """For a waiting lock: a read of its queue that no waiter has used yet."""
+        """For a waiter: a read of the lock's keys, whose result hasn't been used yet."""
         self.is_being_checked = False
         self.is_held = False
         self.released_at: float | None = None
@@ -176,7 +184,8 @@ class Session:
         if not self._keeper.is_closing:
             await repeat(self._client, request, deadline)
             self._keeper.start(self._keep_alive)
-        if self._keeper.is_closing:  # `close` may have missed this lease, so it must get no key
+        # If the client is closing, it may never revoke this lease. Fail before a key is attached.
+        if self._keeper.is_closing:
             raise CallFailed(Code.CANCELLED, "the client is closed", "", was_sent=False)
 
     def watch_deletion(
@@ -215,8 +224,8 @@ class Session:
     def _begin_release(self) -> bool:
         """End the session, and start revoking its lease in the background if that is needed. Return
         whether the revocation was started."""
-        # A child process leaves its parent's lease alone. While the interpreter exits, the other
-        # threads are frozen.
+        # Don't revoke in a child process, because the lease belongs to the parent. Don't revoke
+        # while the interpreter exits, because the background threads no longer run.
         if self._process != os.getpid() or sys.is_finalizing():
             return False
         self.end()
@@ -262,8 +271,10 @@ class Session:
         return sent_at + ttl / RENEWALS_PER_TTL
 
     async def _check_keys(self) -> None:
-        """End those of the keeper's unchecked sessions whose keys were deleted. The keys aren't
-        watched, because an open stream of gRPC can crash a child process that a holder starts."""
+        """Check the sessions in `Keeper.unchecked`, and end each session whose key was deleted.
+
+        The keys are polled instead of watched. A lock's holder may start a child process, and an
+        open gRPC stream can crash that child."""
         unchecked = self._keeper.unchecked
         try:
             while batch := list(islice(unchecked, CHECKED_KEYS_MAX)):
@@ -276,7 +287,7 @@ class Session:
             unchecked.clear()
 
     async def _all_have_keys(self, sessions: list[Session]) -> bool:
-        """Check several keys with one call. Also returns False if that fails."""
+        """Whether the keys of all `sessions` still exist. False if the request fails."""
         client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
         try:
             response = await client.txn([session.guard for session in sessions])
@@ -291,8 +302,9 @@ class Session:
                 self.end()
 
     async def _keep_revoking(self) -> None:
-        """Repeat the revocation until a member answers. This continues after the time to live,
-        because a new leader extends all leases."""
+        """Repeat the revocation until a member answers. Don't stop when the lease should have
+        expired: it may still exist, because a new leader extends all leases."""
+        # Let `release` make the first attempt.
         await self._caller_gave_up.wait(monotonic() + ATTEMPT_SECONDS)
         failures = 0
         while not self.revoked.items:
@@ -344,13 +356,13 @@ class Session:
 
 
 class Keeper(Background):
-    """Runs the jobs of a transport's sessions, which are methods of `Session`."""
+    """The thread that renews and revokes a client's leases. Each job is a method of a `Session`."""
 
     def __init__(self, _: Transport) -> None:
         super().__init__()
         self.is_closing = False
         self.unchecked: dict[Session, None] = {}
-        """The renewed locks whose keys must be checked. One job does that while there are any."""
+        """The sessions of held locks whose keys haven't been checked since the last renewal."""
 
     async def finish_revocations(self, seconds: float) -> None:
         """Revoke the leases of waiting locks, and give each revocation up to `seconds` from its

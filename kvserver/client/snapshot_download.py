@@ -17,8 +17,10 @@ DIGEST_BYTES = hashlib.sha256().digest_size
 
 
 class SnapshotDownload(Download):
-    """Yields the chunks of a member's snapshot file, once. The last chunk, the digest, is yielded
-    only if it matches the data. Raises `CallFailed`, with DATA_LOSS for a damaged snapshot."""
+    """Yields the chunks of a member's snapshot file. It can be iterated only once.
+
+    The last chunk is the file's digest, and is yielded only if it matches the data. Raises
+    `CallFailed` if the download fails; for a damaged snapshot, the code is DATA_LOSS."""
 
     def __init__(self, transport: Transport, endpoint: Endpoint, seconds: float) -> None:
         request = rpc_pb2.SnapshotRequest()

@@ -29,7 +29,7 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     # don't have this problem, because they are sent only when no data arrives.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 4 * 1024 * 1024),
-    # An unused connection is closed after one to two such periods, before a NAT silently drops it.
+    # Close an unused connection after 15 to 30 seconds, before a NAT silently drops it.
     ("grpc.client_idle_timeout_ms", 15_000),
     # Connect to members directly, ignoring HTTP proxies configured in the environment.
     ("grpc.enable_http_proxy", 0),
@@ -37,7 +37,7 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 REQUIRE_LEADER = (("hasleader", "true"),)
-"""With this metadata, a member without a leader refuses a call instead of holding it."""
+"""With this metadata, a member without a leader refuses a call instead of letting it wait."""
 
 Loop = asyncio.AbstractEventLoop | None
 
@@ -75,8 +75,8 @@ class Stubs:
         self.endpoint = endpoint
         self.opened_at = monotonic()
         self.is_closed = False
-        # `Channels` maintains these three.
-        self.calls = 0
+        # `Channels` updates the next three attributes.
+        self.calls = 0  # the number of calls in progress
         self.has_failed = False
         self.has_reads = False
         self.kv = self._service(rpc_pb2, "KV")
@@ -91,11 +91,14 @@ class Stubs:
         self.keep_alive_once = _method(self.channel, lease_methods["LeaseKeepAlive"], is_unary=True)
 
     def close_soon(self) -> Future[None] | None:
-        """Close the channel without waiting: gRPC hangs if the start of a call was interrupted."""
+        """Start closing the channel. If a thread closes it, return the future of that thread.
+
+        This doesn't wait, because gRPC's `close` hangs if the start of a call was interrupted."""
         self.is_closed = True
         if self.loop:
             with suppress(RuntimeError):  # the event loop is closed
-                # Closing never suspends. A task would be left pending if the loop stopped.
+                # Use `run` instead of a task, which would stay pending if the loop stopped. This
+                # works because the coroutine `close` never suspends.
                 self.loop.call_soon_threadsafe(lambda: run(self.channel.close()))
             return None
         try:
@@ -105,7 +108,7 @@ class Stubs:
             return None
 
     def _service(self, module: Any, name: str) -> Any:
-        """Create a stub. The generated ones refuse to work with older releases of gRPC."""
+        """Build the stub of a service, because generated stubs reject older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
         return SimpleNamespace(
             **{method.name: _method(self.channel, method) for method in service.methods}

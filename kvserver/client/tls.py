@@ -45,8 +45,8 @@ def tls_context(config: ClientConfig) -> ssl.SSLContext:
 def connect_tls(
     context: ssl.SSLContext, endpoint: Endpoint, server_name: str | None, seconds: float
 ) -> ssl.SSLSocket:
-    """Connect and complete the handshake. Raises `OSError`. The socket is wrapped before it
-    connects, because `wrap_socket` doesn't close one that the server has already reset."""
+    """Connect and complete the handshake. Raises `OSError` if none of the host's addresses
+    accepts the connection, or if the handshake fails."""
     server_name = server_name and server_name.removesuffix(".")
     addresses = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     while True:
@@ -54,6 +54,8 @@ def connect_tls(
         with ExitStack() as on_failure:
             try:
                 plain = on_failure.enter_context(socket.socket(family))
+                # Wrap the socket before connecting. If the server had already reset the connection,
+                # `wrap_socket` would fail and leave the socket open.
                 tls = context.wrap_socket(
                     plain, server_hostname=server_name, do_handshake_on_connect=False
                 )
@@ -100,11 +102,13 @@ def _answers_without_tls(config: ClientConfig, endpoint: Endpoint) -> bool:
     address = endpoint.host, endpoint.port
     with suppress(OSError), socket.create_connection(address, config.connect_seconds) as connection:
         connection.sendall(HTTP2_PREFACE)
-        return connection.recv(4)[3:] == SETTINGS_FRAME
+        return connection.recv(4)[3:] == SETTINGS_FRAME  # the fourth byte is the frame's type
     return False
 
 
 def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
+    """Connect with the client's TLS settings, and return a description of the problem, or None.
+    Raises `OSError` if connecting or the handshake fails."""
     try:
         context = tls_context(config)
     except ssl.SSLError as error:
@@ -119,9 +123,11 @@ def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
                 f"the server's certificate has a key that gRPC for Python can't use ({kind}); "
                 "issue one with RSA, P-256 or P-384"
             )
-        # In TLS 1.3 the server checks the client's certificate after the client's handshake, and
-        # may then just close the connection. So does a proxy that can't reach its member, but
-        # it sends a session ticket first, which shows that it has accepted the client.
+        # In TLS 1.3, the server checks the client's certificate only after the client has finished
+        # its handshake. If the connection is closed now, there are two possible causes:
+        # - The server has rejected the certificate.
+        # - A proxy has accepted the certificate, but can't reach its member. Only in this case has
+        #   the client received a session ticket.
         is_checked_late = tls.version() == "TLSv1.3"
         with suppress(ConnectionError, ssl.SSLEOFError):
             tls.sendall(HTTP2_PREFACE)
@@ -139,6 +145,7 @@ def _unsupported_key(tls: ssl.SSLSocket) -> str | None:
 
 
 def _offer_tls(config: ClientConfig, endpoint: Endpoint) -> str:
+    """Try TLS at an http:// endpoint. Return advice if TLS works, and raise `OSError` if not."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

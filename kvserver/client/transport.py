@@ -1,11 +1,13 @@
 """Sends a client's calls, repeats those that may be repeated, and keeps the auth token.
 
-Calls go to the current member, which the monitor chooses (monitor.py).
+Calls go to one member, the *current member*. If it fails, the monitor (monitor.py) chooses another
+member; this is called a *move*. Whether a call is repeated depends on its kind:
 
-- A read is sent once. It is sent again if it fails, or if the client moves to another member.
-- A write is sent only to a member that has recently shown a quorum. It is sent again only after a
-  refusal that proves that it wasn't executed.
-- A renewal or sign-in is sent again while it is unanswered, and the first response counts."""
+- A read is sent again if the member fails, or after a move.
+- A write is sent only to a member that has recently shown that it has a quorum. It is sent again
+  only if the error proves that the write wasn't executed.
+- A lease renewal or a sign-in is sent again at intervals, without cancelling the earlier calls.
+  The first response is used."""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from typing import Any, TypeVar
 import grpc
 
 from kvserver.client import forks
-from kvserver.client.channels import Channels, Current, Route
+from kvserver.client.channels import Channels, CurrentChannel, Route
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
     MOVED,
@@ -50,9 +52,9 @@ from kvserver.client.monitor import (
     LATE_SECONDS,
     TICK_SECONDS,
     Health,
-    Known,
+    KnownCluster,
     Monitor,
-    Pending,
+    PendingCall,
 )
 from kvserver.client.semaphores import Semaphores
 from kvserver.client.stubs import (
@@ -83,15 +85,16 @@ T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 
 REFUSALS = (NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)
-"""The beginnings of the errors after which a write is sent again."""
+"""The beginnings of errors that prove that a write wasn't executed, so it can be sent again."""
 SIGN_IN_SECONDS = 4.0
-"""The time for signing in, unless the client waits for the cluster."""
+"""The timeout of a sign-in. With `waits_for_ready`, the client's timeout applies if longer."""
 RESEND_SECONDS = 3.0
 """How often an unanswered sign-in is sent again. A renewal is sent again at least this often."""
 RETRY_SECONDS = 0.2
 CALL_SECONDS_MIN = 0.05
 CALLS_MAX = 100
-"""How many calls of one method an event loop, or the thread of the leases, has in progress."""
+"""The limit for concurrent calls of one method. It applies to each event loop, and to the thread
+that renews leases."""
 CLOSE_SECONDS = 2.0
 
 
@@ -102,7 +105,7 @@ class Transport:
     of `monotonic`."""
 
     def __init__(self, config: ClientConfig) -> None:
-        self._known = Known()
+        self._known = KnownCluster()
         self._auth_is_off_until = 0.0
         self._begin_in_process(config)
         forks.register(self)
@@ -130,8 +133,10 @@ class Transport:
         return self._channels.is_closed
 
     def shared(self, kind: Callable[[Transport], T], name: Hashable = None) -> T:
-        """Return the instance of the class `kind` that all callers with this `name` share. It
-        exists while a caller refers to it. Its method `stop_if_idle` is called before a fork."""
+        """Return a helper object that the users of this transport share, such as the `Keeper`.
+
+        There is one object for each `kind` and `name`. It is created with `kind(self)`, and exists
+        while a caller refers to it. Its method `stop_if_idle` is called before a fork."""
         with self._lock:
             key = kind, name
             instance: T | None = self._shared.get(key)
@@ -201,11 +206,11 @@ class Transport:
         no member serves it within `seconds`."""
         deadline = monotonic() + seconds
         if select_method in (renewal, renewal_at_proxy):
-            # More frequent copies would overload a client that has many leases.
+            # Resending more often would overload a client that has many leases.
             interval = min(max(seconds / 3, LATE_SECONDS), RESEND_SECONDS)
             send = partial(self._resend, select_method, request, deadline, interval)
         else:
-            send = partial(self._call, Current.READS, select_method, request, deadline)
+            send = partial(self._call, CurrentChannel.READS, select_method, request, deadline)
         return await self._send_limited(
             request, partial(self._with_failover, send, deadline), deadline
         )
@@ -247,13 +252,15 @@ class Transport:
         Each method and member has a separate semaphore. So a call that needs no quorum doesn't wait
         behind calls that need one, and no call waits behind calls to a failed member."""
         name = type(request), getattr(request, "serializable", False), self._channels.moves
-        call = partial(self._when_ready, send, deadline)
+        call = partial(self._send_when_ready, send, deadline)
         # Start no call in the last fifth of its timeout, because a write that times out has an
         # unknown outcome.
         start_by = deadline - (deadline - monotonic()) / 5
         return await self.semaphores.run(name, CALLS_MAX, call, start_by)
 
-    async def _when_ready(self, send: Callable[[Metadata], Awaitable[T]], deadline: float) -> T:
+    async def _send_when_ready(
+        self, send: Callable[[Metadata], Awaitable[T]], deadline: float
+    ) -> T:
         """Sign in and call `send`. With `waits_for_ready`, repeat that while no member answers."""
         while True:
             try:
@@ -301,7 +308,10 @@ class Transport:
 
     async def _moves_after_refusal(self, refusal: CallFailed, deadline: float) -> bool:
         """Check the member that has refused a read or a sign-in, and return whether the client has
-        left it. An error has no cluster ID, so it may have come from another cluster."""
+        moved to another member, where the call should be repeated.
+
+        The refusal may have come from another cluster. Only a check can show this, because an error
+        contains no cluster ID."""
         has_alternative = self._known.cluster_id != 0 and len(self.config.endpoints) > 1
         if not has_alternative or self.monitor.is_fresh or is_token_expired(refusal):
             return False
@@ -328,7 +338,7 @@ class Transport:
             moves = self._channels.moves
             try:
                 response = await self._call(
-                    Current.CONTROL, select_method, request, deadline, metadata, True
+                    CurrentChannel.CONTROL, select_method, request, deadline, metadata, True
                 )
             except CallFailed as failure:
                 if is_member_at_fault(failure):
@@ -357,7 +367,7 @@ class Transport:
             )
 
     async def _wait_for_quorum(self, deadline: float) -> None:
-        """Wait until the current member may get a write. Fail at once if no voter answers."""
+        """Wait until the current member has shown a quorum. Fail at once if no voter answers."""
         while not self.monitor.is_fresh:
             result = await self.monitor.check(deadline)
             if result is None:
@@ -379,7 +389,7 @@ class Transport:
         response. Earlier calls continue, because they may only be slow."""
         calls: dict[Any, Endpoint] = {}
         ended = Inbox[Any]()
-        pending = Pending(deadline)
+        pending = PendingCall(deadline)
         situation_at_send = None
         due_at = 0.0
         try:
@@ -391,7 +401,9 @@ class Transport:
                     situation_at_send = situation
                     due_at = monotonic() + interval_seconds
                     seconds = _seconds_left(deadline)
-                    call = self._start(Current.CONTROL, select_method, request, seconds, metadata)
+                    call = self._start(
+                        CurrentChannel.CONTROL, select_method, request, seconds, metadata
+                    )
                     calls[call] = self.endpoint
                     call.add_done_callback(ended.put)
                 if call := await ended.take(monotonic() + TICK_SECONDS):
@@ -439,7 +451,8 @@ class Transport:
         *,
         is_write: bool = False,
     ) -> Any:
-        """Send a request to one endpoint, at most once and without a probe. Raises `CallFailed`."""
+        """Send a request to one endpoint, at most once and without checking the member first.
+        Raises `CallFailed` if the request is refused, or isn't answered within `seconds`."""
         deadline = monotonic() + seconds
         send = partial(self._call, endpoint, select_method, request, deadline, is_write=is_write)
         try:
@@ -478,8 +491,10 @@ class Transport:
         *,
         is_probe: bool = False,
     ) -> Any:
-        """Start a call to one endpoint and return gRPC's future. A probe only checks the member and
-        gives the user no data, so it may run as the certificate's user."""
+        """Start a call to one endpoint and return gRPC's future.
+
+        Set `is_probe` if the call only checks the member and returns no data to the application.
+        Without an auth token, such a call may run as the user in the client certificate."""
         if not is_probe:
             metadata = self._as_user(metadata)
         return self._start(endpoint, select_method, request, seconds, metadata)
@@ -493,7 +508,7 @@ class Transport:
         metadata: Metadata = (),
     ) -> Any:
         """Start a streaming call and return gRPC's response iterator. `requests` is one request or
-        an iterator of requests. The iterator raises gRPC's errors."""
+        an iterator of requests. The response iterator raises gRPC's errors."""
         metadata = self._as_user((*self.metadata(), *metadata))
         stubs = self._channels.take(route)
         with self._converting_closed_errors(stubs):
@@ -522,8 +537,8 @@ class Transport:
         """Make one gRPC call, without retries. If a call to the current member is late or
         cancelled, the monitor checks that member."""
         stubs = self._channels.take(route, grpc_loop())
-        is_monitored = isinstance(route, Current)
-        pending = Pending(deadline, 0 if is_write else self.monitor.raft_term)
+        is_monitored = isinstance(route, CurrentChannel)
+        pending = PendingCall(deadline, 0 if is_write else self.monitor.raft_term)
         failure = None
         try:
             if is_monitored:
@@ -531,7 +546,7 @@ class Transport:
             with self._converting_closed_errors(stubs):
                 method = select_method(stubs)
                 response = await self._invoke(stubs, method, request, deadline, metadata, is_write)
-            if route is Current.READS and hasattr(response, "header"):
+            if route is CurrentChannel.READS and hasattr(response, "header"):
                 self._require_own_cluster(response.header, stubs.endpoint)
         except CallFailed as error:
             failure = error
@@ -578,7 +593,8 @@ class Transport:
             # `grpc.aio` cancels the calls of a closed channel.
             if stubs.is_closed and task and task.cancelling() == cancellations:
                 raise self._closed(stubs, is_sent_write=is_write) from None
-            await asyncio.sleep(0)  # `grpc.aio` drops anyio's exception, which is raised again here
+            # `grpc.aio` drops anyio's cancellation exception. Suspend, so anyio raises it again.
+            await asyncio.sleep(0)
             raise
         except BaseException:
             # Stop using the channel, because a signal handler may have raised while gRPC held one
@@ -673,12 +689,12 @@ class Transport:
         raise AssertionError
 
     def _as_user(self, metadata: Metadata) -> Metadata:
-        """Return `metadata` with an extra header if the call would otherwise run as the client
-        certificate's user instead of the configured user. That happens when there is no token.
+        """Return `metadata`, extended so that the call can't run as the wrong user.
 
-        The header is that of the HTTP gateway, which makes members ignore the certificate. An
-        invalid token would have the same effect, but older etcd releases reject it even while
-        authentication is off."""
+        A member runs a call without a token as the user in the client certificate. If `config.user`
+        is set, that must not happen. So such a call gets the header of etcd's HTTP gateway, which
+        makes members ignore the certificate. An invalid token would have the same effect, but older
+        etcd releases reject an invalid token even while authentication is off."""
         if self.config.user and self.config.tls_certificate and "token" not in dict(metadata):
             return (*metadata, ("grpcgateway-accept", "*/*"))
         return metadata
@@ -688,8 +704,9 @@ class Transport:
         return (("token", token),) if token else ()
 
     async def _wait_for_sign_in(self, deadline: float) -> Metadata:
-        """Wait for a sign-in, and start one unless one is running. A member checks only a few
-        passwords per second, so concurrent calls would time out if each of them signed in."""
+        """Sign in, or join the sign-in that is in progress. Return the metadata with the token.
+
+        Concurrent calls share a sign-in, because a member checks only a few passwords a second."""
         with self._lock:
             if metadata := self._token_metadata():
                 return metadata

@@ -1,9 +1,14 @@
 """Lets one coroutine serve both the blocking and the asyncio client.
 
 The client's logic is written once, as coroutines that wait only for an `Inbox` or a gRPC call.
-Awaited on an event loop, they suspend there. Started by `run`, they block the thread instead, and
-need no event loop. `run` can't drive an asynchronous generator, because a running loop would adopt
-the generator and close it. As jobs of a `Background`, any number of them share one thread.
+Such a coroutine can be run in three ways:
+
+- An asyncio task awaits it. While the coroutine waits, the event loop runs other tasks.
+- `run` executes it without an event loop. While the coroutine waits, the thread is blocked.
+- A `Background` executes it as a *job*. Many jobs, such as lease renewals, share one thread.
+
+Don't use an asynchronous generator with `run`. If the thread has a running event loop, that loop
+would register the generator, and close it later.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ class Inbox(Generic[T]):
     def put(self, item: T) -> None:
         self.items.append(item)
         for wake in self._waiters.copy():
-            with suppress(RuntimeError):  # it is already awake, or its event loop is closed
+            with suppress(RuntimeError):  # the waiter is already awake, or its loop is closed
                 wake()
 
     async def wait(self, deadline: float = math.inf) -> bool:
@@ -116,14 +121,16 @@ class Inbox(Generic[T]):
 
 @types.coroutine
 def _pause(deadline: float) -> Generator[float, None, None]:
+    """Suspend a job until it is woken, or until `deadline`. `Background._work` continues it."""
     yield deadline
 
 
 class Background:
-    """Runs any number of jobs at the same time, in one thread that exists while there are any.
+    """Runs many jobs (coroutines) concurrently in one thread. The thread starts with the first job,
+    and ends `IDLE_SECONDS` after the last job.
 
-    An event loop would do the same, but its clock can be frozen by tests, and under gevent it would
-    appear to run in all greenlets."""
+    An asyncio event loop isn't used for this, for two reasons: tests can freeze a loop's clock, and
+    under gevent the loop would appear to run in all greenlets."""
 
     def __init__(self) -> None:
         # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
@@ -160,6 +167,7 @@ class Background:
 
     def _work(self, thread_token: object) -> None:
         """Continue each job when it is woken or its timeout is due, until no jobs are left."""
+        # For each job, a function that runs it until its next wait and returns the wait's deadline.
         started: dict[Job, Callable[[], float]] = {}
         due: dict[Job, float] = {}
         check_at = math.inf

@@ -1,4 +1,8 @@
-"""`Watch` and `AsyncWatch`, the events of a range as iterators."""
+"""`Watch` and `AsyncWatch`, the iterators over events that a client's `watch` method returns.
+
+Both read from a `ResumableWatch`, which reconnects after errors. It delivers *updates*: batches of
+events, and reports about its progress. This module returns the events from these updates, one event
+or one revision at a time."""
 
 from __future__ import annotations
 
@@ -29,8 +33,8 @@ YIELD_SECONDS = 0.005
 def watch_request(
     key: Text, end: Text, prefix: bool, start_revision: int, prev_kv: bool
 ) -> rpc_pb2.WatchCreateRequest:
-    """Return the request for the arguments of `Client.watch`. Raises ValueError if they are
-    invalid."""
+    """Return the request for the arguments of `Client.watch`. Raises ValueError if
+    `start_revision` is negative, or if both `end` and `prefix` are given."""
     if start_revision < 0:
         raise ValueError(f"start_revision must not be negative, but is {start_revision}")
     start, range_end = bounds(key, end, prefix)
@@ -53,7 +57,8 @@ class _Watch:
         self._returned = 0
         """How many of `_events` were returned."""
         self._last_update: object = None
-        """The last update, which is received again if its removal was interrupted."""
+        """The last update that was processed. If an exception has left that update in the queue,
+        `_receive` sees it again and must skip it."""
         self._complete_revision = request.start_revision - 1
         """The revision up to which all events are in `_events`, or were returned."""
         self._error: Exception | None = None
@@ -103,7 +108,8 @@ class _Watch:
     async def _peek(
         self, timeout_seconds: float | None, *, is_batch: bool
     ) -> tuple[list[Event], int]:
-        """Return the next events, and the value of `_returned` after them."""
+        """Wait for the next event or, with `is_batch`, for all events of the next revision. Return
+        the events, and the value that the caller must store in `_returned` to consume them."""
         deadline = deadline_in(timeout_seconds)
         if not is_blocking.get() and monotonic() >= self._yield_at:
             await asyncio.sleep(0)

@@ -1,6 +1,7 @@
-"""One watch stream to one member; requests and responses keep their order.
+"""One gRPC Watch stream to one member. It can carry many watches, and doesn't reconnect: for that,
+see `resumable_watch.py`.
 
-Iterate over a `WatchStream` from one thread; `close` it from any.
+Iterate over a `WatchStream` in one thread. Any thread may `close` it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any
 
 import grpc
 
-from kvserver.client.channels import Current
+from kvserver.client.channels import CurrentChannel
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import MOVED, RESPONSE_DROPPED, CallFailed
 from kvserver.client.stubs import REQUIRE_LEADER
@@ -37,7 +38,7 @@ BATCH_REVISIONS = 1000
 """The most revisions with past events that a member sends at once (spec/watch.md V5)."""
 FIRST_CHOSEN_ID = 100
 """The lowest ID that a caller should choose for a watch. etcd's gRPC proxy ignores chosen IDs and
-counts from 0, so a lower one in a response shows that the endpoint is that proxy."""
+counts from 0, so a lower ID in a response shows that the endpoint is that proxy."""
 PROXIED = "this doesn't work through etcd's gRPC proxy: connect to the members or a gateway"
 
 FRAGMENTED_STREAMS_MAX = 10
@@ -48,9 +49,12 @@ class WatchStream:
     """A bidirectional Watch call. Iteration raises `CallFailed` if it breaks, but not after
     `close`.
 
-    A stream on which a watch has a chosen ID fails if it goes through etcd's gRPC proxy. The proxy
-    can drop events when it combines equal watches, answers no progress request, and may remove a
-    namespace from the keys."""
+    To refuse etcd's gRPC proxy, create a watch with a `watch_id` of at least `FIRST_CHOSEN_ID`.
+    Iteration then fails if the endpoint is that proxy. The proxy has three problems:
+
+    - It can drop events when it combines equal watches.
+    - It doesn't answer progress requests.
+    - It may remove a namespace from the keys."""
 
     def __init__(
         self,
@@ -86,7 +90,7 @@ class WatchStream:
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
         self.is_closed = False
         self._chooses_ids = False
-        route = endpoint or Current.READS
+        route = endpoint or CurrentChannel.READS
         extra = REQUIRE_LEADER if self._is_monitored else ()
         self._call: Any = transport.stream(
             route, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
