@@ -1,4 +1,4 @@
-"""A `Target` in an S3 bucket, through obstore."""
+"""Stores a backup's objects in an S3 bucket, using the obstore library."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from obstore.store import from_url
 from kvserver.backup.errors import Damaged, TargetError
 
 FIRST_RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
-"""The retries of listings before the first read. They are few, so that a wrong URL fails soon."""
+"""The retry settings for listings until an object has been read. There are few retries, so that a
+wrong URL fails quickly."""
 RETRIES: Any = {
     "max_retries": 6,
     "retry_timeout": timedelta(hours=24),
@@ -27,9 +28,9 @@ RETRIES: Any = {
         "base": 2,
     },
 }
-"""The retries of all other requests. They are many, because one failed request ends a restore or
-the upload of a snapshot. The timeout counts from the start of a download, so only the number of
-retries is a useful limit."""
+"""The retry settings for all other requests. There are more retries, because one failed request
+ends a restore or the upload of a snapshot. `retry_timeout` is very long, because obstore counts it
+from the start of a download; the real limit is `max_retries`."""
 S3_ENDPOINT_VARIABLE = "AWS_ENDPOINT_URL_S3"
 """obstore prefers this variable to an endpoint that it is given."""
 ENDPOINT_VARIABLES = (S3_ENDPOINT_VARIABLE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -40,6 +41,7 @@ UPLOAD_BYTES_PER_SECOND_MIN = 12_000
 upload's timeout is computed from its size."""
 PARALLEL_PARTS = 2
 SENT_BYTES_MAX = PARALLEL_PARTS * 5 * 1024 * 1024
+"""The most data that an upload sends at once. obstore splits a large file into parts of 5 MiB."""
 WRITE_SECONDS_MIN = 30
 
 
@@ -125,7 +127,8 @@ class Bucket:
         except (BaseError, OSError, ValueError) as error:
             raise TargetError(f"can't {action} {self.url}: {_reason(error)}") from None
         except BaseException as error:
-            if type(error).__name__ != "PanicException":  # Rust's; the class can't be imported
+            # A panic in obstore's Rust code is matched by name: its class can't be imported.
+            if type(error).__name__ != "PanicException":
                 raise
             text = "the endpoint or the credentials have invalid characters"
             raise TargetError(f"can't {action} {self.url}: {text}") from None
@@ -146,13 +149,13 @@ def _reason(error: Exception) -> str:
     """Shorten an error of obstore. Its text has the request's URL and the response, which can both
     contain credentials."""
     text = str(error)
-    if code := re.search(r"<Code>(\w+)</Code>", text):
-        return f"the server answers {code[1]}"
+    if code := re.search(r"<Code>(?P<name>\w+)</Code>", text):
+        return f"the server answers {code['name']}"
     if isinstance(error, PermissionDeniedError | UnauthenticatedError):
         return "access is denied"
-    if status := re.search(r"status code: (\d+[\w ]*)", text):
-        return f"the server answers {status[1]}"
-    if "169.254.169.254" in text:  # the address that provides a machine's role
+    if status := re.search(r"status code: (?P<status>\d+[\w ]*)", text):
+        return f"the server answers {status['status']}"
+    if "169.254.169.254" in text:  # AWS's metadata service, the last source of credentials
         return "no credentials were found"
     if "CaUsedAsEndEntity" in text:
         return "its certificate is marked as a CA: give the server one with CA:FALSE"
@@ -161,8 +164,8 @@ def _reason(error: Exception) -> str:
             "its certificate has an unknown issuer: name the CA's file in AWS_CA_BUNDLE, or, with "
             "the operator, add it to the Secret as ca.crt"
         )
-    if certificate := re.search(r"InvalidCertificate\(\s*(\w+)", text):
-        return f"its certificate is invalid ({certificate[1].removesuffix('Context')})"
+    if certificate := re.search(r"InvalidCertificate\(\s*(?P<problem>\w+)", text):
+        return f"its certificate is invalid ({certificate['problem'].removesuffix('Context')})"
     if "InvalidMessage" in text:
         return "the server doesn't speak TLS"
     if "dns error" in text:

@@ -1,4 +1,14 @@
-"""Lists what a target can restore, and finds the objects for a time or a revision."""
+"""Lists what a backup can restore, and finds the stored objects for a time or a revision.
+
+`read_catalog` lists a target (the backup's directory or bucket). `Catalog.find` then returns a
+`Moment`: the snapshot and the files of changes that a restore must combine.
+
+- A *series* is what a runner (the backup process) has recorded without a break. Its *head* is a
+  small object that says how far the series goes. Its *parent* is the series that it continues.
+- A *period* is a chain of series that begins with a snapshot and skips no revision.
+- A *timeline* is all periods of one history of the data. A new timeline begins when the cluster was
+  restored or may have lost data, so two timelines can have the same revision numbers.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +46,7 @@ class Series:
 
     name: str
     origin: Origin | None
-    """None if it has no head."""
+    """Where the series starts, and which series it continues. None if it has no head."""
     head: Head
     snapshots: tuple[StoredSnapshot, ...]
     """The snapshots that have their full size, oldest first."""
@@ -69,9 +79,10 @@ class Moment:
     """A Unix time at which the cluster had this state."""
     changes: tuple[ChangesFile, ...] = ()
     series: Series | None = None
-    """The series that has recorded the users of this moment. `point` is the moment's position in
-    it. With None, the snapshot's users apply."""
+    """The series that has recorded the users of this moment. With None, the snapshot's users
+    apply."""
     point: Point = format.BEGINNING
+    """The moment's position in `series`."""
     notes: tuple[str, ...] = ()
     """Warnings for the user, which say why this may not be the requested state."""
     may_fall_back: bool = True
@@ -109,11 +120,14 @@ class Moment:
         return max([self.snapshot.compact_revision, *reached])
 
     def users_files(self) -> tuple[list[UsersFile], list[UsersFile]]:
-        """Return two lists of the files that describe users and roles.
+        """Return two lists of the files that describe users and roles:
 
-        The first list has the changes that may be in effect at this moment. The second has all
-        files, from the snapshot's series to the series that follows this moment's series. Both are
-        empty if the snapshot's users apply. Raises `Damaged` or `TargetError`."""
+        1. The changes of users that may be in effect at this moment. There can be several, because
+           the time of such a change is only known approximately.
+        2. All users files, from the snapshot's series to the series after `self.series`.
+
+        Both lists are empty if the snapshot's users apply. Raises `Damaged` if a needed file is
+        missing, or `TargetError` if the target is unavailable."""
         if self.series is None or not self.series.head.users_files:
             return [], []
         path = self.period.series[: self.period.series.index(self.series) + 2]
@@ -215,8 +229,10 @@ class Period:
                     revision = max(revision, file.last)
 
     def split_at_missing_changes(self) -> Iterator[tuple[StoredSnapshot, Point]]:
-        """Yield the first snapshot and the end of each range of revisions in which no change is
-        missing. This lists all changes. Raises `TargetError`."""
+        """Split the period into ranges of revisions in which no change is missing. Yield the first
+        snapshot and the end of each range.
+
+        This lists every file of changes. Raises `TargetError` if the listing fails."""
         reached = 0
         for snapshot in self.snapshots:
             if snapshot.revision > reached:
@@ -229,9 +245,11 @@ class Period:
                 yield snapshot, end
 
     def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
-        """Return the moment at which a revision was recorded. For the last revision, return the
-        end of the period. `snapshot` defaults to the last snapshot at or before the revision.
-        Raises `Damaged` or `TargetError`."""
+        """Return the moment at which a revision was recorded. For the last revision, return the end
+        of the period. `snapshot` defaults to the last snapshot at or before the revision.
+
+        Raises `Damaged` if changes are missing or damaged, or `TargetError` if the target is
+        unavailable."""
         if snapshot is None:
             snapshot = [stored for stored in self.snapshots if stored.revision <= revision][-1]
         files = self.changes_between(snapshot, revision)
@@ -249,8 +267,11 @@ class Period:
         return Moment(self, snapshot, revision, point.time, files, series, point)
 
     def at_time(self, time: float, position: int) -> Moment:
-        """Return the moment at a time in or directly after `series[position]`. Raises `Damaged`
-        or `TargetError`."""
+        """Return the moment at a Unix time, which must lie in `self.series[position]` or in the
+        pause after that series.
+
+        Raises `Damaged` if changes are missing or damaged, or `TargetError` if the target is
+        unavailable."""
         series = self.series[position]
         candidates = [stored for before in self.series[:position] for stored in before.snapshots]
         candidates += [stored for stored in series.snapshots if stored.time <= time]
@@ -284,8 +305,8 @@ class Period:
         return replace(moment, time=known_until, notes=(note,))
 
     def changes_between(self, snapshot: StoredSnapshot, revision: int) -> tuple[ChangesFile, ...]:
-        """Return the files that lead from a snapshot to a revision. Raises `Damaged` or
-        `TargetError`."""
+        """Return the files that lead from a snapshot to a revision. Raises `Damaged` if a file is
+        missing, or `TargetError` if the target is unavailable."""
         files: tuple[ChangesFile, ...] = ()
         if revision > snapshot.revision:
             changes = self.changes_after(snapshot.revision)
@@ -314,7 +335,7 @@ def _should_be_restorable(series: Series) -> bool:
     return bool(series.head.revision or series.head.users_files)
 
 
-def _has_step_back(series: Sequence[Series]) -> bool:
+def _was_clock_set_back(series: Sequence[Series]) -> bool:
     """Whether the clock was set back between two of these consecutive series."""
     return any(
         later.start < earlier.end.time - STEP_BACK_SECONDS_MIN
@@ -344,6 +365,7 @@ class Catalog:
 
     @property
     def next_number(self) -> int:
+        """The number for the next series, and for its timeline if the series begins a new one."""
         return max(map(format.number_of, self.series), default=0) + 1
 
     @property
@@ -397,7 +419,8 @@ class Catalog:
         return self.periods[-1]
 
     def without_fallback(self, snapshot: StoredSnapshot, damage: Damaged) -> Damaged:
-        """Return the error for the `damage` of a snapshot that no older one can replace."""
+        """Return the error to raise when `snapshot` is damaged and no older snapshot can replace
+        it. The message is that of `damage`, with advice on what to restore instead."""
         advice = "try another time"
         for period in self.periods:
             is_earlier = period.series[-1].name < snapshot.series
@@ -412,8 +435,12 @@ class Catalog:
         return abs(now - self.periods[-1].end) if self.periods else None
 
     def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
-        """Return the moment at a Unix time or a revision; by default, the newest one. Raises
-        `SeveralTimelines`, another `NotRestorable`, `Damaged` or `TargetError`."""
+        """Return the moment at a Unix time or a revision; by default, the newest moment. Raises:
+
+        - `NotRestorable` if the backup doesn't cover the moment.
+        - Its subclass `SeveralTimelines` if the caller must first choose a timeline.
+        - `Damaged` if changes are missing or damaged.
+        - `TargetError` if the target is unavailable."""
         newest = self.newest()
         if time is not None:
             moment = self._at_time(time)
@@ -431,7 +458,9 @@ class Catalog:
     def _newest_moment(self) -> Moment:
         _require_one_timeline(self.candidates, "the backup has")
         newest = self.newest()
-        for series in self.cut_off:  # damage must not make the choice for an emptied cluster
+        # A damaged older timeline may not be among the candidates. A person must still choose,
+        # because the newest timeline may come from a cluster that has lost its data.
+        for series in self.cut_off:
             timeline = format.timeline_of(series.name)
             if timeline < newest.timeline and format.cluster_of(series.name) == newest.cluster_id:
                 raise NotRestorable(
@@ -488,16 +517,16 @@ class Catalog:
         if not matches or time > self.newest().end:
             raise NotRestorable(self._describe_missing_time(time))
         _require_one_timeline([period for period, _ in matches], f"{time_text(time)} is in")
-        *others, (period, position) = matches
+        *earlier_matches, (period, position) = matches
         moment = period.at_time(time, position)
         series = period.series[position]
-        if _has_step_back([series, *self._series_after(period, position)]):
+        if _was_clock_set_back([series, *self._series_after(period, position)]):
             note = "The clock was set back after this was recorded, so the time may be wrong."
             return replace(
                 moment, time=min(moment.time, series.end.time), notes=(*moment.notes, note)
             )
-        if others:
-            other, other_position = others[-1]
+        if earlier_matches:
+            other, other_position = earlier_matches[-1]
             if other.at_time(time, other_position).revision != moment.revision:
                 note = (
                     "This time was recorded twice, probably because the clock was set back. "
@@ -507,8 +536,10 @@ class Catalog:
         return moment
 
     def _series_at(self, time: float) -> list[tuple[Period, int]]:
-        """Return the period and the position of each series that covers `time`. If no series does,
-        return the series that are followed by a restorable pause that covers it."""
+        """Return the period and the position of each series that covers `time`.
+
+        If no series does, `time` may lie in a pause between two series. Then return the series
+        before the pause, unless the pause is one of the period's `gaps`."""
         inside = []
         between = []
         for period in self.periods:
@@ -660,7 +691,8 @@ def period_up_to(target: Target, series: Mapping[str, Series], name: str) -> Per
 def _read_series(
     target: Target, name: str, origin: Origin | None, snapshots: Mapping[StoredSnapshot, bool]
 ) -> Series:
-    """Read the head of a series. If it is missing or damaged, derive it from the listings."""
+    """Read the head of a series, and return the series. A missing or damaged head is derived from
+    the names of the series' files. `snapshots` says whether each snapshot has its full size."""
     whole = tuple(snapshot for snapshot, is_whole in snapshots.items() if is_whole)
     truncated = tuple(snapshot for snapshot in snapshots if snapshot not in whole)
     problems = [f"{snapshot.name} is damaged: its size is wrong" for snapshot in truncated]
@@ -668,14 +700,14 @@ def _read_series(
         if origin:
             head = format.read_head(target, origin)
             return Series(name, origin, head, whole, tuple(problems), truncated)
-        lost = f"{format.HEADS}/{name} is missing in {target.url}"
+        head_problem = f"{format.HEADS}/{name} is missing in {target.url}"
     except Damaged as error:
-        lost = str(error)
+        head_problem = str(error)
     end = origin.parent_end if origin else format.BEGINNING
     for file in format.list_changes(target, name):
         end = Point(file.last, file.first_time_ms)
     users_files = max((file.index + 1 for file in format.list_users(target, name)), default=0)
     if origin or end.revision or users_files:
-        problems.append(lost)
+        problems.append(head_problem)
     head = Head(end.revision, end.time, users_files=users_files)
     return Series(name, origin, head, whole, tuple(problems), truncated)

@@ -1,4 +1,14 @@
-"""The objects of a backup, format 1.
+"""Names, writes and reads the objects in a backup's directory or bucket (format 1).
+
+- A *series* is what one backup process has recorded without a break. It begins with a snapshot, or
+  continues another series, its *parent*.
+- The *head* of a series says how far the series is complete. A snapshot that was saved alone is a
+  series without a head.
+- A *timeline* is all series of one history of the data. A new timeline begins when the cluster was
+  restored or may have lost data. It has the number of its first series, and its object says why it
+  began.
+
+The objects have these names:
 
     snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
@@ -7,15 +17,13 @@
     heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
     timelines/<timeline>
 
-A series is named `<number>-<timeline>-<cluster ID>-<random>`. Numbers and indexes give the order;
-times never do. A timeline has the number of its first series, and its object says why it began. A
-series begins with a snapshot, or continues a *parent*. A snapshot that was saved alone is a series
-without a head.
+A series is named `<number>-<timeline>-<cluster ID>-<random>`. Objects are ordered by numbers and
+indexes, never by times. Times are Unix milliseconds; only a snapshot has a readable UTC time.
+`since` and `until` are each a revision and a time. For a compaction and for a change of users, the
+name holds all the information.
 
-Only the process that started a series writes to it, and only until a later series has a head or
-another timeline. The *head* says how far a series is complete, and is the only object that is ever
-overwritten. Times in names are Unix milliseconds, except a snapshot's. A compaction has only a
-name, and so has a change of users, whose `since` and `until` are each a revision and a time.
+Only the process that started a series writes to it. That process stops writing when it finds the
+head of a later series, or a snapshot of a later timeline. Only heads are updated in place.
 
 A snapshot is etcd's file, unchanged. That file ends with a SHA-256, whose first bytes are in the
 name. Every other object has three parts:
@@ -74,6 +82,7 @@ _HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO_NUMBERS}(?:-{_SERIES}-{_TWO_NUMBER
 
 
 def new_series(number: int, timeline: int, cluster_id: int) -> str:
+    """Return a unique name for a new series."""
     return f"{number:08}-{timeline:08}-{cluster_id:016x}-{secrets.token_hex(4)}"
 
 
@@ -126,8 +135,8 @@ def write_reason(target: Target, timeline: int, reason: str) -> None:
 
 
 def read_reason(target: Target, timeline: int) -> str:
-    """Read why a timeline began. The first timeline has no such object. Raises `Damaged` or
-    `TargetError`."""
+    """Read why a timeline began. The first timeline has no such object. Raises `Damaged` if the
+    object is missing or damaged, or `TargetError` if the target is unavailable."""
     header, _ = _read(target, timeline_name(timeline))
     return str(header["reason"])
 
@@ -181,7 +190,8 @@ class Origin:
 
     series: str
     start: Point
-    """The first sample. The times of revisions up to this one are unknown."""
+    """The cluster's revision and the time when the series began. The series doesn't know when the
+    revisions up to that revision were made."""
     parent: str = ""
     parent_end: Point = BEGINNING
     """The end of the parent when this series began. This series has the later changes."""
@@ -205,11 +215,13 @@ class Head:
     digest: str = ""
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
+    """The number of `UsersFile`s that the series has stored."""
     surplus_min: int = 2**63
-    """`Sample.surplus_min` at `time`: a lower bound of the Raft index minus the revision. If the
-    cluster later has a lower surplus, it was restored."""
+    """A lower bound of the cluster's Raft index minus its revision, at `time`. This difference
+    falls only in a restore, so a lower value later proves a restore."""
     has_snapshot: bool = False
-    """Whether a stored snapshot and the changes after it led to this head when it was written."""
+    """Whether `revision` could be restored from a stored snapshot and the later changes, at the
+    time when this head was written."""
     is_stopped: bool = False
     """Whether the runner has shut down cleanly."""
     unread_revision: int = 0
@@ -232,7 +244,8 @@ def write_head(target: Target, origin: Origin, head: Head) -> None:
 
 
 def read_head(target: Target, origin: Origin) -> Head:
-    """Read the head of a series. Raises `Damaged` or `TargetError`."""
+    """Read the head of a series. Raises `Damaged` if the object is missing or damaged, or
+    `TargetError` if the target is unavailable."""
     stored, _ = _read(target, origin.name)
     return Head(**{field.name: stored.get(field.name, field.default) for field in fields(Head)})
 
@@ -294,16 +307,17 @@ def write_changes(
     target: Target, series: str, first: int, compact_revision: int, changes: Changes
 ) -> ChangesFile:
     header = {"times_ms": changes.times_ms, "leases": list(changes.ttl_seconds.items())}
-    rest = _compressed(header, changes.body)
+    compressed = _compressed(header, changes.body)
     last = first + len(changes.times_ms) - 1
-    size = len(MAGIC + FORMAT) + 1 + DIGEST_BYTES + len(rest)
+    size = len(MAGIC + FORMAT) + 1 + DIGEST_BYTES + len(compressed)
     file = ChangesFile(series, last, first, changes.times_ms[0], compact_revision, size)
-    _write(target, file.name, rest)
+    _write(target, file.name, compressed)
     return file
 
 
 def read_changes(target: Target, file: ChangesFile) -> Changes:
-    """Read a file of changes. Raises `Damaged` or `TargetError`."""
+    """Read a file of changes. Raises `Damaged` if the object is missing or damaged, or
+    `TargetError` if the target is unavailable."""
     header, body = _read(target, file.name)
     return Changes(body, header["times_ms"], dict(header["leases"]))
 
@@ -386,10 +400,12 @@ def list_users(target: Target, series: str) -> list[UsersFile]:
 
 
 def list_recorded_series(target: Target) -> set[str]:
-    """Return the names of the series that have users files, which are all series except single
-    snapshots. A directory lists the folders, and an object store lists the files in them."""
-    matches = (re.match(rf"{USERS}/{_SERIES}(/|$)", name) for name, _ in target.list(USERS))
-    return {parts[1] for parts in matches if parts}
+    """Return the names of the series that have users files. These are all series except single
+    snapshots."""
+    # A directory target lists "users/<series>", and a bucket lists "users/<series>/<file>".
+    pattern = rf"{USERS}/(?P<series>{_SERIES})(/|$)"
+    matches = (re.match(pattern, name) for name, _ in target.list(USERS))
+    return {parts["series"] for parts in matches if parts}
 
 
 def write_users(target: Target, file: UsersFile, users: Users) -> None:
@@ -401,7 +417,8 @@ def write_users(target: Target, file: UsersFile, users: Users) -> None:
 
 
 def read_users(target: Target, file: UsersFile) -> Users:
-    """Read a copy of the users. Raises `Damaged` or `TargetError`."""
+    """Read a copy of the users. Raises `Damaged` if the object is missing or damaged, or
+    `TargetError` if the target is unavailable."""
     header, _ = _read(target, file.name)
     tables = {
         table: {bytes.fromhex(key): bytes.fromhex(value) for key, value in rows.items()}
@@ -417,8 +434,8 @@ def _compressed(header: Mapping[str, Any], body: bytes = b"") -> bytes:
     return zlib.compress(json.dumps(header).encode() + b"\n" + body, level=1)
 
 
-def _write(target: Target, name: str, rest: bytes) -> None:
-    target.write(name, io.BytesIO(MAGIC + FORMAT + b"\n" + _digest(name, rest) + rest))
+def _write(target: Target, name: str, compressed: bytes) -> None:
+    target.write(name, io.BytesIO(MAGIC + FORMAT + b"\n" + _digest(name, compressed) + compressed))
 
 
 def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
@@ -429,10 +446,10 @@ def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
     if version != FORMAT and version.isdigit() and len(version) < 4:
         raise Damaged(f"{name} has format {version.decode()}, which needs a newer Keydeck")
     digest = data[:DIGEST_BYTES]
-    rest = data[DIGEST_BYTES:]
-    if first_line != MAGIC + FORMAT or digest != _digest(name, rest):
+    compressed = data[DIGEST_BYTES:]
+    if first_line != MAGIC + FORMAT or digest != _digest(name, compressed):
         raise Damaged(f"{name} in {target.url} is damaged: its checksum is wrong")
-    header, _, body = zlib.decompress(rest).partition(b"\n")
+    header, _, body = zlib.decompress(compressed).partition(b"\n")
     return json.loads(header), body
 
 

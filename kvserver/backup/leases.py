@@ -1,6 +1,12 @@
-"""Reads the TTLs of leases, which a watch doesn't report. A lease is asked for until the cluster
-answers, and again for later revisions, because a client can reuse its ID. A lease that isn't found
-has an unknown TTL: it may have ended, or the member may have lost its data."""
+"""Reads the TTLs of leases for a continuous backup.
+
+A restore needs the TTL of each lease, but watch events carry only the lease's ID. So the backup
+calls LeaseTimeToLive, and retries until the cluster answers. It calls again when a later revision
+has the same ID, because a client can reuse an ID with another TTL.
+
+If a lease isn't found, its TTL stays unknown: the lease may have ended, or the member may have lost
+its data.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +19,7 @@ from kvserver.proto import rpc_pb2
 
 PARALLEL_CALLS = 32
 CALLS_PER_ROUND = 1024
+AFTER_ALL_REVISIONS = 2**63
 
 Ttls = dict[int, int | None]
 """The granted TTL in seconds of each lease of a revision. None until it has been read, and 0
@@ -31,6 +38,7 @@ def known(revisions: Iterable[Ttls]) -> dict[int, int]:
 
 
 def is_read(revisions: Iterable[Ttls]) -> bool:
+    """Whether none of these TTLs is still waiting for the cluster's answer."""
     return all(None not in ttls.values() for ttls in revisions)
 
 
@@ -39,7 +47,8 @@ class LeaseReader:
     only one thread may call `read_some`."""
 
     def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
-        """`wake` is called, in any thread, when there is something to read again."""
+        """`wake` is called by `request`, in the caller's thread, when the queue of leases to read
+        stops being empty."""
         self._wake = wake
         self._lock = threading.RLock()
         self._waiting: dict[int, list[tuple[Ttls, int]]] = {}
@@ -61,15 +70,16 @@ class LeaseReader:
             return bool(self._waiting)
 
     def give_up(self) -> None:
-        """Mark all requested TTLs as unknown. Call this when a new timeline begins, because the
-        same IDs may then belong to other leases."""
+        """Mark all requested TTLs as unknown. Call this when the cluster may have been restored or
+        emptied, because the same IDs may then belong to other leases."""
         with self._lock:
             for lease in list(self._waiting):
-                self._answer(lease, 0, 2**63)
+                self._answer(lease, ttl_seconds=0, member_revision=AFTER_ALL_REVISIONS)
 
     def read_some(self, get_lease: Callable[[int], rpc_pb2.LeaseTimeToLiveResponse]) -> bool:
-        """Read the TTLs of the leases that have waited longest. Return True if a full round was
-        answered, so that the caller should continue without a pause. Raises `CallFailed`."""
+        """Read the TTLs of up to `CALLS_PER_ROUND` leases, oldest request first. Return True if
+        that many were answered; the caller should then call again without a pause. Raises
+        `CallFailed` if `get_lease` does."""
         with self._lock:
             leases = list(islice(self._waiting, CALLS_PER_ROUND))
         answered = 0

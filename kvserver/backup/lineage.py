@@ -1,19 +1,22 @@
-"""Decides how a cluster relates to the backup in a target.
+"""Decides whether a cluster continues the history that its backup has stored.
 
-A cluster ID is only a hash of URLs and a token, and a restored cluster repeats revisions. So a
-period continues only if all keys are proven equal at its newest revision. HashKV usually gives the
-proof. If it doesn't, a snapshot is downloaded and compared.
+While the backup wasn't recording, the cluster may have been restored or emptied. Its ID doesn't
+show that, because the ID is only a hash of URLs and a token. So before each series (a recording
+without a break), the cluster's keys are compared with the backup at the backup's last revision:
+first with HashKV, and if that proves nothing, by downloading a snapshot. The outcomes are:
 
-If the cluster has compacted that revision, no proof is possible. The timeline then continues with a
-new period if the cluster has evidently kept its data: its Raft log goes on, none of its keys
-contradicts the backup, and it still has most of the backup's keys without a lease. A key that was
-deleted and written again doesn't count, because applications also refill an emptied cluster.
+1. All keys are equal. The series continues the *period*, a chain of series that skips no revision.
+2. The cluster has compacted that revision, but has evidently kept its data. A new period begins in
+   the same *timeline*, which is one history of the data. All of this must hold:
+   - The cluster hasn't begun a new Raft log.
+   - None of its keys contradicts the backup.
+   - It still has most of the backup's keys without a lease. A key that was deleted and written
+     again counts as lost, because applications also refill an emptied cluster.
+3. Otherwise a new timeline begins. Retention keeps the last state of the old timeline.
 
-In all other cases a new timeline begins, and retention keeps the last state of the old one.
-
-Once a cluster with another ID is backed up, restores of the newest state ignore all earlier
-timelines. Such a cluster is therefore accepted only if a person names the old ID, and the cluster's
-Raft log proves a restore.
+A cluster with another ID is accepted only if --restored-from names the old ID, and the cluster's
+Raft log proves a restore. The rule is strict because, from then on, a restore of the newest state
+ignores all timelines with the old ID.
 """
 
 from __future__ import annotations
@@ -58,9 +61,9 @@ class Place:
 
     timeline: int
     parent: Series | None = None
-    """The series that it continues. Without one, it needs a snapshot."""
+    """The series that the new series continues. With None, the new series needs a snapshot."""
     reason: str = ""
-    """Why it can't continue the newest period."""
+    """Why the new series can't continue the newest period."""
 
 
 def check_cluster_id(catalog: Catalog, cluster_id: int, advice: str = "use another URL") -> None:
@@ -76,8 +79,11 @@ def check_cluster_id(catalog: Catalog, cluster_id: int, advice: str = "use anoth
 
 
 def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: int) -> Place:
-    """Return where the next series of the sampled cluster belongs. Raises `ForeignBackup`, another
-    `BackupError` or `CallFailed`. For `restored_from`, see `Policy`."""
+    """Return where the cluster's next series belongs. `sample` is the cluster's current status, and
+    `restored_from` the ID that it had before a restore, or 0.
+
+    Raises `ForeignBackup` if the target belongs to another cluster, and another `BackupError` or
+    `CallFailed` if the backup or the cluster can't be read."""
     if not catalog.periods:
         return Place(catalog.next_number)
     period = catalog.newest()
@@ -178,8 +184,11 @@ def has_equal_hash(source: Source, period: Period) -> bool:
 
 
 def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
-    """Whether the clock was set back, or was corrected after it had been set back. Both end the
-    period: its times must never decrease, and it must not cover the time that was skipped."""
+    """Whether a change of the clock must end the newest period. There are two cases:
+
+    - The clock was set back. The times in a period must never decrease.
+    - The clock was set back earlier, and has now been corrected. The period must not cover the time
+      that the correction skipped."""
     newest = catalog.periods[-1]
     ends = (period.end for period in catalog.periods[:-1])
     step = CLOCK_STEP_SECONDS_MAX  # also covers that the time of a snapshot is rounded up
@@ -197,7 +206,8 @@ class Comparison(NamedTuple):
     """The cluster never had the backup's state."""
     has_new_log: bool = False
     """The cluster has gained more revisions than Raft entries since the backup's snapshot, so it
-    was restored. Keys may not show that: after a compaction, lost ones look deleted."""
+    was restored. Comparing keys may not show a restore: after a compaction, a lost key looks the
+    same as a deleted key."""
     is_compacted: bool = False
     """The cluster no longer has the backup's last revision."""
     lacks_many_keys: bool = False

@@ -20,7 +20,8 @@ class Policy:
     upload_seconds: float = 2.0
     """The time between two uploads of changes. The revision is sampled twice as often."""
     unobserved_seconds_max: float = 10.0
-    """The series ends if the cluster doesn't answer for longer than this."""
+    """If the cluster doesn't answer for longer than this, the current series (a recording without a
+    break) ends."""
     check_seconds: float = 60.0
     """How often the target is checked and retention is applied; also the longest retry delay."""
     stop_seconds: float = 5.0
@@ -28,9 +29,9 @@ class Policy:
     finishing the upload of a snapshot."""
     pending_bytes_max: int = PENDING_BYTES_MAX
     restored_from: int = 0
-    """The ID that the cluster had before a restore. If the target's backup ends with that ID, it
-    continues in a new timeline. A target of any other cluster is refused, and so is a cluster that
-    has started empty."""
+    """The ID that the cluster had before a restore, or 0. Normally, a target whose newest backup
+    has another cluster ID is refused. If that backup has this ID, the target is accepted, provided
+    that the cluster was really restored and didn't start empty."""
 
     @property
     def poll_seconds(self) -> float:

@@ -24,7 +24,7 @@ class Progress:
     def __init__(self, clock: Clock, unobserved_seconds_max: float) -> None:
         self._clock = clock
         self.sampled = math.inf
-        """The monotonic time of the last sample."""
+        """The monotonic time at which the cluster's revision was last read."""
         self._unobserved_seconds_max = unobserved_seconds_max
         self.restorable_until = 0.0
         """The newest restorable Unix time; 0 if there is none."""
@@ -33,7 +33,8 @@ class Progress:
         self.gaps = 0
         """How many times the backup had to start again from a new snapshot."""
         self.timelines = 0
-        """The number of `Catalog.candidates`. Above 1, a restore needs a person's choice."""
+        """The number of different histories of the data (`Catalog.candidates`). If there are
+        several, a person must choose which one to restore."""
         self._errors: dict[str, Exception] = {}
         self._created = self._clock.wall()
 

@@ -1,11 +1,15 @@
-"""The state of one series while it is recorded: changes that wait for the target, and their times.
+"""Queues the changes of a continuous backup until they are uploaded, and gives each a time.
 
-A revision's time is when it was first seen: in the watch, or in a *sample*, a linearizable read of
-the cluster's revision. So the times stay right while the watch is behind, and a time is never
-earlier than its change. Samples also prove up to which time the stored changes are complete.
+Watch events have no times, and the watch can be far behind. So the backup also takes *samples*:
+regular linearizable reads of the cluster's revision. A revision gets the time at which it was first
+seen, in the watch or in a sample. That time is never earlier than the change itself.
 
-The series ends as soon as a revision or a time could be wrong. `lineage.py` decides whether the
-next one continues it.
+Samples also prove up to which time the uploaded changes are complete. The *head* stores that time
+and the last uploaded revision.
+
+A `Recording` covers one *series*, which is a recording without a break. The series ends as soon as
+a revision or a time could be wrong, for example because the clock was set. `lineage.py` then
+decides whether the next series continues it.
 """
 
 from __future__ import annotations
@@ -80,7 +84,10 @@ def digest_of(events: bytes) -> str:
 
 class Recording:
     """The queue of changes between the watch's thread and the `SeriesWriter`. It is thread-safe and
-    does no I/O. It begins after the sample `first`, or after the head `parent` if that is given.
+    does no I/O.
+
+    The recording begins after the revision of the sample `first`. To continue an earlier series
+    instead, pass the head of that series as `parent`.
 
     The recording ends if the cluster isn't observed for `unobserved_seconds_max`, because the
     cluster could have been restored unnoticed during that time."""
@@ -134,8 +141,10 @@ class Recording:
             return not self.ended.is_set()
 
     def note_data(self, now: float) -> None:
-        """Count the arrival of snapshot or watch data as an observation of the cluster. Such data
-        can delay the samples, but a member that is still sending hasn't been restored."""
+        """Count the arrival of snapshot or watch data as an observation of the cluster.
+
+        A large transfer can delay the samples, which would end the series. But as long as a member
+        keeps sending, it can't have been restored."""
         with self._changed:
             if 0 < now - self._last_contact_at <= self._unobserved_seconds_max:
                 self._last_contact_at = now
@@ -172,8 +181,10 @@ class Recording:
         return ""
 
     def add_revision(self, events: Sequence[kv_pb2.Event], now: float) -> None:
-        """Add all events of the next revision; this waits while too much is pending. A new watch
-        repeats the last revision, which shows whether the cluster still has the same history."""
+        """Add all events of the next revision. This blocks while the queue is full.
+
+        A new watch first repeats the last received revision. The series ends if the repeated events
+        differ from the recorded events, or if a revision is skipped."""
         number = events[0].kv.mod_revision
         data = encoded(events)
         digest = digest_of(data)
@@ -200,6 +211,8 @@ class Recording:
         return self._pending_bytes < self._pending_bytes_max or self.ended.is_set()
 
     def _time_ms(self, number: int, now: float) -> int:
+        """Assign a time to the revision `number`: when it was first seen, but not before the time
+        of the previous revision."""
         position = bisect_left(self._samples, number, key=_REVISION)
         if position < len(self._samples):
             now = min(now, self._samples[position].answered)
@@ -249,6 +262,7 @@ class Recording:
             return self._samples[min(position, len(self._samples) - 1)].compact_revision
 
     def _last_stored_sample(self) -> int:
+        """Return the position of the last sample whose revision is stored."""
         return bisect_right(self._samples, self._stored, key=_REVISION) - 1
 
 

@@ -1,9 +1,18 @@
-"""Rebuilds the state of a moment: as a snapshot file, or as a list of keys.
+"""Rebuilds a cluster's earlier state from its backup, as a snapshot file or as a list of keys.
 
-Changes become the same records that the cluster has stored, and its compaction is repeated, so size
-and HashKV are the same too. If the backup lacks information, the restore keeps keys and denies
-access, and a note says so. A snapshot is downloaded to a temporary file without a name, in
-`TMPDIR`. All functions raise `BackupError`, or `OSError` for the file that they write."""
+The state is given as a `Moment`, which names a stored snapshot and the changes after it:
+
+1. The snapshot is downloaded to an unnamed temporary file in `TMPDIR`.
+2. The changes are converted to the records that the cluster had stored. A record's *position* is
+   its key in etcd's database: the encoded revision.
+3. The cluster's compaction is repeated, so that size and HashKV equal the cluster's.
+
+If the backup lacks information, the restore makes the safe choice and adds a *note* for the user.
+For example, a key whose TTL is unknown is kept, and a user whose roles are unknown gets no access.
+
+The functions raise `BackupError` if the backup can't be read or is damaged, and `OSError` if the
+output file can't be written.
+"""
 
 from __future__ import annotations
 
@@ -65,12 +74,15 @@ class Restored:
     keys: int
     size_bytes: int
     notes: Sequence[str]
-    """A sentence for each way in which it may differ from the cluster at that moment."""
+    """A sentence for each way in which the restored state may differ from the original."""
 
 
 def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = False) -> Restored:
-    """Write the state of a moment in etcd's snapshot format. `file` is empty, and open for reading
-    and writing. After an error its content is useless."""
+    """Write the state of a moment in etcd's snapshot format. With `drops_history`, the snapshot is
+    compacted to the moment's revision.
+
+    `file` must be empty, and open for reading and writing. After an error its content is
+    useless."""
     writer = ImageWriter()
     with open_state(moment) as state:
         for name, slices in state.tables(drops_history=drops_history):
@@ -80,10 +92,10 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
                 file.write(writer.take())
             writer.end()
         key_count = state.lease_of.count()
-    metas = writer.finish()
+    meta_pages = writer.finish()
     file.write(writer.take())
     file.seek(0)
-    file.write(metas)
+    file.write(meta_pages)
     file.seek(0)
     digest = hashlib.sha256()
     while data := file.read(1 << 20):
@@ -95,8 +107,9 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
 
 @contextmanager
 def snapshot_file(moment: Moment, *, drops_history: bool = False) -> Iterator[tuple[str, Restored]]:
-    """Yield a path at which this process can read a snapshot of a moment. The file has no name, so
-    not even a kill leaves it behind."""
+    """Write a snapshot of a moment to a temporary file, and yield its path and the result of the
+    restore. The path works only in this process. The file disappears even if the process is
+    killed."""
     with temporary_file() as file:
         restored = write_snapshot(moment, file, drops_history=drops_history)
         file.seek(0)
@@ -127,7 +140,7 @@ def count_keys(moment: Moment) -> int:
     """Return the number of keys at a moment. This reads its snapshot and all its changes."""
     with temporary_space(), key_table() as keys:
         for position, kv in read_records(moment):
-            if kv.key:  # a bumped revision has an empty record
+            if kv.key:  # --bump-revision leaves a record without a key
                 keys.set(kv.key, None if is_tombstone(position) else 1)
         return keys.count()
 
@@ -243,9 +256,13 @@ class State:
                 files = files[len(batch) :]
 
     def compacted(self, revision: int, superseded_by: int) -> Iterator[list[Pair]]:
-        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3). A record at or
-        before `revision` is also omitted if its key changed again by the revision
-        `superseded_by`."""
+        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3):
+
+        - All records after `revision`.
+        - Each key's newest record up to `revision`, unless it is a deletion before `revision`.
+
+        A record of the second kind is omitted if its key changed again at or before the revision
+        `superseded_by`. For an ordinary compaction, pass `revision` for both parameters."""
         files = self.moment.changes
         if revision <= 0:
             yield from self.records(files, self.moment.revision)
@@ -276,9 +293,10 @@ class State:
                 ]
 
     def _note_keys(self, pairs: list[Pair]) -> list[Pair]:
+        """Update `lease_of` from these records, and return them unchanged."""
         for position, record in pairs:
             kv = kv_pb2.KeyValue.FromString(record)
-            if kv.key:  # a bumped revision has an empty record
+            if kv.key:  # --bump-revision leaves a record without a key
                 self.lease_of.set(kv.key, None if is_tombstone(position) else kv.lease)
         return pairs
 
@@ -385,6 +403,8 @@ class State:
         return text
 
     def _usable(self, users: Users, version: AuthVersion) -> Users:
+        """Return `users` with `version` and with a root who can sign in. Add notes about missing
+        and new passwords."""
         users, password = users.usable(version)
         names = [
             repr(name)[1:]
@@ -401,8 +421,10 @@ class State:
 
 
 def copies_around(changes: list[UsersFile], files: list[UsersFile]) -> list[UsersFile]:
-    """Return the copies of users that enclose `changes`: from the last copy at or before the first
-    change, to the first copy at or after the last change. Either of these two may be missing."""
+    """Return the `files` that hold a full copy of the users from around the time of `changes`.
+
+    The result begins with the last copy at or before the first change, and ends with the first copy
+    at or after the last change. Either of these two copies may be missing."""
     copies = {file.state: file for file in files if file.is_copy}
     states = sorted(copies)
     if not changes:

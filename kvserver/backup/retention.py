@@ -1,4 +1,14 @@
-"""Deletes what a retention policy no longer needs, and timelines that a person names."""
+"""Deletes the expired parts of a backup, and whole timelines on request.
+
+`apply_retention` first deletes expired snapshots, then the objects that only those snapshots
+needed. It skips a timeline in which it finds a needed object missing or damaged.
+
+- A *series* is what a runner (the backup process) has recorded without a break. Its *head* is a
+  small object that says how far the series goes.
+- A *period* is a chain of series that begins with a snapshot and skips no revision.
+- A *timeline* is all periods of one history of the data. A new timeline begins when the cluster was
+  restored or may have lost data.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +29,7 @@ from kvserver.errors import BackupError
 
 ABANDONED_SECONDS = 86400.0
 """The age at which a series without a snapshot is deleted. Until then, its first snapshot may still
-be on its way."""
+be uploading."""
 STOPPED_SECONDS = 60.0
 """A runner counts as stopped if its head hasn't advanced for this long."""
 
@@ -31,7 +41,7 @@ class Retention:
     """What to keep; 0 means no limit. The last state of each timeline is always kept."""
 
     seconds: float = 0.0
-    """How far back every moment stays restorable, unless that needs more than `snapshots`."""
+    """How far back every moment stays restorable. The limit `snapshots` takes precedence."""
     snapshots: int = 0
     """The maximum number of snapshots."""
 
@@ -95,8 +105,8 @@ def apply_retention(
 ) -> list[StoredSnapshot]:
     """Delete the objects that `retention` doesn't keep, and return the deleted snapshots.
 
-    At most `count_max` snapshots are deleted, oldest first. If this fails halfway, all listed
-    periods are still complete. Raises `TargetError`."""
+    At most `count_max` snapshots are deleted, oldest first. Raises `TargetError` if the target
+    fails. Even then, everything that the catalog still lists can be restored."""
     # Base all decisions on one listing, because an object can go missing at any time.
     catalog = read_catalog(target)
     latest = _latest_times(catalog, now)
@@ -182,12 +192,12 @@ def _delete_unneeded_objects(
         for series in period.series:
             first = period.snapshots[0].revision, period.snapshots[0].compact_revision
             needed_after[series.name] = min(first, needed_after.get(series.name, first))
-    listed = {series.name for period in catalog.periods for series in period.series}
+    was_restorable = {series.name for period in catalog.periods for series in period.series}
     for name, series in remaining.items():
         is_abandoned = series.head.time < now - ABANDONED_SECONDS and not series.problems
         if name in needed_after:
             _delete_before(target, name, *needed_after[name])
-        elif name in listed or is_abandoned:
+        elif name in was_restorable or is_abandoned:
             delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
@@ -215,8 +225,9 @@ def check_deletable(catalog: Catalog, timeline: int, now: float) -> None:
 
 
 def delete_timeline(target: Target, timeline: int, now: float) -> None:
-    """Delete all objects of a timeline, unless it is the only one or is being recorded at the Unix
-    time `now`. Raises `NotRestorable` or `TargetError`."""
+    """Delete all objects of a timeline. Raises `NotRestorable` if it doesn't exist, is the only
+    timeline, or is being recorded at the Unix time `now`. Raises `TargetError` if the target
+    fails."""
     catalog = read_catalog(target)
     check_deletable(catalog, timeline, now)
     for series in catalog.of_timeline(timeline).series.values():

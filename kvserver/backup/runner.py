@@ -1,4 +1,16 @@
-"""Backs up a cluster continuously, in one series after another."""
+"""Runs a continuous backup: records the cluster, retries after failures, and deletes old data.
+
+The runner records one *series* after another. A series is a recording without a break; it ends, for
+example, when the cluster is unreachable. For each series:
+
+1. The runner checks that no other runner is writing to the target (a directory or a bucket).
+2. `lineage.py` decides whether the cluster continues the stored history, or begins a new history (a
+   *timeline*).
+3. A `SeriesWriter` records until the series ends.
+
+If the clock jumps forward by mistake (a *leap*), backups would expire too early. So retention
+ignores each leap for a while, in which the clock can be corrected.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +34,11 @@ from kvserver.backup.threads import in_thread, wait_until
 from kvserver.errors import BackupError
 
 LEASE_SECONDS = 0.005
-"""The least time between two rounds of reading TTLs. The lease of a lock may end very soon."""
+"""The pause between two rounds of reading TTLs. It is short, because a TTL can be read only while
+the lease exists, and the lease of a lock may end very soon."""
 LEAP_IGNORED_SECONDS_MAX = 86400.0
+STALLED_UPLOAD_INTERVALS = 2.5
+"""Another runner counts as stalled if it stores no progress for this many upload intervals."""
 
 log = logging.getLogger(__name__)
 
@@ -54,8 +69,11 @@ class Runner:
         self._thread = threading.Thread(target=self._run_in_thread, name="backup", daemon=True)
 
     def run(self) -> None:
-        """Run in this thread. Raises `BackupError` or `CallFailed` if it can't begin or can't store
-        the last changes, and `ForeignBackup`. Other failures are retried."""
+        """Run in this thread until `stop` is called. Failures are retried, except for these:
+
+        - `ForeignBackup` if the target belongs to another cluster.
+        - `BackupError` or `CallFailed` if the backup can't begin, or can't store its last
+          changes."""
         asyncio.run(self.serve())
 
     async def serve(self) -> None:
@@ -129,8 +147,11 @@ class Runner:
         raise error
 
     async def _make_room(self, errors: list[Exception]) -> bool:
-        """If the target may be full, delete its oldest expired snapshot, and return whether there
-        was one. This trusts the clock even after a leap, because a full target stops the backup."""
+        """If `errors` has a `TargetError`, the target may be full: delete its oldest expired
+        snapshot. Return whether a snapshot was deleted.
+
+        Unlike regular retention, this trusts the clock even after a leap, because a full target
+        stops the backup."""
         if not (self._writer and any(isinstance(error, TargetError) for error in errors)):
             return False
         now = self.source.clock.wall()
@@ -189,15 +210,17 @@ class Runner:
         return requests
 
     async def _refuse_second_writer(self, catalog: Catalog) -> None:
-        """Raise `BackupError` if another runner is writing. A stalled runner is replaced instead:
-        that runner sees the new series before its next upload, and then fails this check."""
+        """Raise `BackupError` if another runner is writing to the target.
+
+        If the other runner has stalled, this runner takes over. When the other runner resumes, it
+        finds the new series before its next upload, and ends its own series."""
         recorded = [series for series in catalog.series.values() if series.origin]
         last = recorded[-1] if recorded else None
         if not (last and last.origin) or last.head.is_stopped or last.name in self._own_series:
             return
         # Without a writer, this runner applies no retention to the other runner's backup.
         self._writer = None
-        await self._pause(2.5 * self.policy.upload_seconds)
+        await self._pause(STALLED_UPLOAD_INTERVALS * self.policy.upload_seconds)
         with suppress(Damaged):
             if await in_thread(format.read_head, self.target, last.origin) != last.head:
                 raise BackupError(
@@ -252,8 +275,8 @@ class Runner:
             self._note_leap(after.start - before.end.time, now - after.start)
 
     def _note_leap(self, seconds: float, ago_seconds: float = 0.0) -> None:
-        """Record a forward leap of the clock. Retention ignores the leap for a while, because the
-        clock may still be corrected."""
+        """Record that the clock jumped forward by `seconds`, `ago_seconds` ago. Retention ignores a
+        leap of one hour for one hour, and so on, up to `LEAP_IGNORED_SECONDS_MAX`."""
         remaining = min(seconds, LEAP_IGNORED_SECONDS_MAX) - abs(ago_seconds)
         if remaining > 1:
             self._leaps.append((seconds, self.source.clock.monotonic() + remaining))

@@ -1,4 +1,13 @@
-"""Records one series: follows the cluster, and writes its objects to the target."""
+"""Copies a cluster's changes, snapshots and users to the backup's target, for one series.
+
+A *series* is a recording without a break. When it ends, for example because the cluster was
+unreachable, the runner (`runner.py`) begins the next series.
+
+- The *parent* is the earlier series that this series continues, if any.
+- The *head* is a small stored object that says how far the series is complete.
+- A *period* is a snapshot and the chain of series that continue it.
+- A *sample* is a reading of the cluster's revision, compact revision and auth revision.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +48,12 @@ from kvserver.client import CallFailed, Denied
 from kvserver.errors import BackupError
 from kvserver.storage.bbolt.digest import SnapshotFile
 
+SNAPSHOT_AGE_SECONDS_MIN = -2
+"""A snapshot's age can be slightly negative, because its time is rounded up."""
+
 UnreadLeases = list[tuple[ChangesFile, list[leases.Ttls]]]
-"""Stored changes, and the TTLs that they lack."""
+"""The files of changes that were uploaded before the TTLs of their leases had been read. Each file
+is paired with the TTLs of its revisions, which the `LeaseReader` fills in later."""
 
 log = logging.getLogger(__name__)
 
@@ -74,8 +87,9 @@ class SeriesWriter:
         self._tasks: list[asyncio.Task[None]] = []
         self._fatal: Exception | None = None
         self._sampling = asyncio.Lock()
-        """Keeps the samples in order; `_storing_users` does that for the journal's files."""
+        """Keeps the samples in order."""
         self._storing_users = asyncio.Lock()
+        """Keeps the uploads of users files in order."""
         self._has_snapshot = False
         self._is_storing_snapshot = False
         self._unstored_compactions: deque[Compaction] = deque()
@@ -84,12 +98,14 @@ class SeriesWriter:
         self._head = Head()
 
     async def run(
-        self, name: str, place: lineage.Place, seen: Sample, stopping: threading.Event
+        self, name: str, place: lineage.Place, earlier_sample: Sample, stopping: threading.Event
     ) -> str:
-        """Record until the series ends or `stopping` is set, and return why it has ended. `seen`
-        is the sample by which the series was placed. Raises `BackupError` or `CallFailed` if the
-        series can't begin, or if its last changes can't be stored."""
-        await self._begin(name, place.parent, seen)
+        """Record the series `name` until it ends or `stopping` is set, and return why it has ended.
+
+        `earlier_sample` is the sample from which `place` was chosen; the cluster must not have gone
+        back since then. Raises `BackupError` or `CallFailed` if the series can't begin, or if its
+        last changes can't be stored."""
+        await self._begin(name, place.parent, earlier_sample)
         # Start sampling before the first write, because the target may be slow.
         self._spawn(self._sample_regularly)
         try:
@@ -109,11 +125,14 @@ class SeriesWriter:
             raise self._fatal
         return self._recording.end_reason
 
-    async def _begin(self, name: str, parent: Series | None, seen: Sample) -> None:
+    async def _begin(self, name: str, parent: Series | None, earlier_sample: Sample) -> None:
         self._member_ids = await in_thread(self._source.member_ids)
-        first = await in_thread(self._source.sample, seen.compact_revision)
-        is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
-        if first.cluster_id != seen.cluster_id or is_behind:
+        first = await in_thread(self._source.sample, earlier_sample.compact_revision)
+        is_behind = (
+            first.revision < earlier_sample.revision
+            or first.surplus_max < earlier_sample.surplus_min
+        )
+        if first.cluster_id != earlier_sample.cluster_id or is_behind:
             raise BackupError(
                 "can't start the backup: the cluster has just been restored or replaced"
             )
@@ -140,8 +159,8 @@ class SeriesWriter:
     async def _write_first_head(self, parent: Series | None) -> None:
         """Write the first head, which makes the series visible to other runners."""
         try:
-            # Later changes of users without a head would look like damage. So the first users and a
-            # head that claims nothing new are written before them.
+            # A series that has a change of users but no head looks damaged. So first store only the
+            # initial users, then a head that covers no new revision, and then everything else.
             users_files = len(self._users.unstored)
             start = parent.end if parent else self._origin.start
             head = parent.head if parent else Head(time=start.time, sampled_revision=start.revision)
@@ -152,7 +171,7 @@ class SeriesWriter:
                 self._users.mark_stored()
             await in_thread(format.write_head, self._target, self._origin, head)
             await self._write_head()
-            # Of two runners that begin at once, one sees the other here.
+            # If two runners begin at the same time, at least one finds the other's head here.
             if await in_thread(_is_replaced, self._target, self._origin.series):
                 raise BackupError(f"another backup has just begun to write to {self._target.url}")
         except BackupError:
@@ -263,8 +282,11 @@ class SeriesWriter:
     # Snapshots
 
     async def _snapshot_regularly(self) -> None:
-        """Store a snapshot when one is due, and in between take one whenever the users change.
-        The two have separate retries, so that the users are copied while the target fails."""
+        """Store a snapshot whenever one is due. When the users change, also download a snapshot,
+        only to copy the users from it.
+
+        These two jobs are retried separately, so that the users are still copied while the target
+        is unavailable."""
         if not (self._progress.has_begun or self._origin.parent):
             await self._snapshot_if_due()  # a failure ends the runner: it is probably misconfigured
         seconds_max = self._policy.check_seconds
@@ -310,8 +332,7 @@ class SeriesWriter:
         if period and is_restorable:
             self._progress.snapshot_time = period.snapshots[-1].time
             age_seconds = self._clock.wall() - period.snapshots[-1].time
-            # The age can be slightly negative, because a snapshot's time is rounded up.
-            if -2 < age_seconds < self._policy.snapshot_seconds:
+            if SNAPSHOT_AGE_SECONDS_MIN < age_seconds < self._policy.snapshot_seconds:
                 return self._policy.snapshot_seconds - age_seconds
         own_series = series.get(self._origin.series)
         index = 0
@@ -321,9 +342,10 @@ class SeriesWriter:
         return self._policy.snapshot_seconds
 
     async def _compare_after_removal(self, period: Period | None) -> None:
-        """End the series unless `period` has the same hash as the cluster. This can take minutes.
+        """After a member was removed, end the series unless the backup has the cluster's hash.
 
-        The removed member may have had wrong data, and may have sent the backup's snapshot."""
+        The member may have been removed because its data was wrong, and the backup's snapshot may
+        have come from that member. The comparison can take minutes."""
         with suppress(*FAILURES):
             if period is not None and await in_thread(lineage.has_equal_hash, self._source, period):
                 log.info("checked the backup after a member was removed: it equals the cluster")
@@ -331,7 +353,8 @@ class SeriesWriter:
         self._recording.end("a member was removed")
 
     async def _snapshot(self, index: int | None) -> None:
-        """Take a snapshot and record its users. With an `index`, also store it."""
+        """Download a snapshot and record its users. Unless `index` is None, also store the
+        snapshot, with that index in the series."""
         revision = await self._sample()
         generation = self._users.state.generation
         with temporary_file() as file:
@@ -525,6 +548,9 @@ def _is_restorable(period: Period) -> bool:
 def _download(
     source: Source, recording: Recording, file: BinaryIO, revision_min: int
 ) -> tuple[StoredSnapshot, Users]:
+    """Download a snapshot into `file`, and return its description and its users. Raises
+    `BackupError` if the recording ends during the download."""
+
     def note_data() -> None:
         if recording.ended.is_set():
             raise BackupError("storing the snapshot was cancelled before it was complete")

@@ -1,4 +1,4 @@
-"""Stores snapshots without changes, for scheduled backups. Functions raise `BackupError`."""
+"""Stores single snapshots, for scheduled backups that don't record the changes in between."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from kvserver.client import Client
 
 
 def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
-    """Store one snapshot of a cluster. Raises `BackupError` or `CallFailed`."""
+    """Download one snapshot of a cluster, and store it.
+
+    Raises `CallFailed` if the cluster can't be read, and `BackupError` if the snapshot is unusable,
+    or if the target fails or belongs to another cluster."""
     source = Source(client)
     with temporary_file() as file:
         snapshot = source.download(file, source.revision())
@@ -23,17 +26,19 @@ def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
 
 
 def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float) -> StoredSnapshot:
-    """Store a snapshot file that was taken at the Unix time `time`."""
+    """Store a snapshot file that was taken at the Unix time `time`. Raises `BackupError` if the
+    file is damaged, or if the target fails or belongs to another cluster."""
     return _store(target, describe(file, time), file, cluster_id)
 
 
 def _store(
     target: Target, snapshot: StoredSnapshot, file: BinaryIO, cluster_id: int
 ) -> StoredSnapshot:
-    """Store a snapshot as a new series. Raises `ForeignBackup` for another cluster ID.
+    """Store a snapshot. Raises `ForeignBackup` if the target belongs to another cluster.
 
-    If its data doesn't continue the backup, it begins a new timeline, so that retention keeps the
-    last snapshot of the old timeline."""
+    If the snapshot contradicts the stored backup, the cluster may have lost data. The snapshot then
+    begins a new timeline (a separate history), so that retention keeps the last snapshot from
+    before the loss."""
     catalog = read_catalog(target)
     lineage.check_cluster_id(catalog, cluster_id)
     number = timeline = catalog.next_number

@@ -1,4 +1,10 @@
-"""Reads samples, changes and snapshots from a cluster."""
+"""Reads from the cluster everything that a backup needs:
+
+- Snapshots, which are checked after the download.
+- Changes, from a watch of all keys.
+- *Samples*: readings of the cluster's revision, Raft position and auth revision. The backup uses
+  them to give changes their times, and to notice that the cluster was restored.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +45,8 @@ from kvserver.storage.mvcc.revision import main_of
 WATCH_BYTES_MAX = 64 * 1024 * 1024
 DOWNLOAD_SECONDS = 86400.0
 STALL_SECONDS = 300.0
-"""The longest wait for a chunk of a snapshot. A member whose disk hangs still answers pings."""
+"""The longest wait for a chunk of a snapshot. Keepalive pings aren't enough, because a member whose
+disk hangs still answers them."""
 PREPARED_BYTES_PER_SECOND_MIN = 1_000_000
 """The slowest expected rate at which a member prepares a snapshot. It extends the timeout of the
 first chunk, because Keydeck first reads its whole database."""
@@ -105,7 +112,8 @@ class Source:
             # Search for the first readable revision, which is the compact revision.
             compacted = bisect_left(range(header.revision), True, lo=oldest, key=self._is_readable)
         auth = users.read_version(client)
-        status = client.status()  # behind a load balancer, its member may be behind
+        # A load balancer may send this call to a member that hasn't reached `header.revision`.
+        status = client.status()
         if any("CORRUPT" in text for text in status.errors):
             raise BackupError(
                 "can't back up: the cluster has a CORRUPT alarm, so a member may send wrong data"
@@ -149,7 +157,7 @@ class Source:
         with closing(self._chunks(endpoint)) as chunks:
             for chunk in chunks:
                 if not time:
-                    time = self.clock.wall()  # the snapshot has no later change
+                    time = self.clock.wall()  # all changes in the snapshot are older than this
                 on_data()
                 file.write(chunk)
         snapshot = describe(file, time)
@@ -164,10 +172,12 @@ class Source:
         """Choose the member from which to download a snapshot. This is the client's current member,
         but if a download from that member has stalled, the other members are preferred."""
         endpoint = self._client.transport.reachable()
-        others = tuple(other for other in self._client.config.endpoints if other != endpoint)
+        other_endpoints = tuple(
+            other for other in self._client.config.endpoints if other != endpoint
+        )
         if endpoint != self._stalled:
             return endpoint
-        with Client(replace(self._client.config, endpoints=(*others, endpoint))) as client:
+        with Client(replace(self._client.config, endpoints=(*other_endpoints, endpoint))) as client:
             return client.transport.reachable()
 
     def _chunks(self, endpoint: Endpoint) -> Generator[bytes, None, None]:
@@ -205,8 +215,8 @@ class Source:
 
 @dataclass
 class Watch:
-    """A watch of all keys. Like a snapshot, it has a separate connection, `own_client`.
-    Methods raise `CallFailed`."""
+    """A watch of all keys. `own_client` gives it a separate connection, and is closed with it.
+    Methods raise `CallFailed` if the watch fails."""
 
     own_client: Client
     clock: Clock
@@ -227,8 +237,9 @@ class Watch:
     async def follow(
         self, recording: Recording, on_created: Callable[[], None], last: float
     ) -> None:
-        """Pass this watch's revisions to `recording` in a thread, until either of them ends or the
-        revision `last` is reached. `on_created` is called on the event loop."""
+        """Pass this watch's revisions to `recording` in a thread, until the watch or the recording
+        ends, or the revision `last` is reached. `on_created` is called on the event loop when the
+        member has confirmed the watch."""
         assert self._stream is not None
         notify = partial(asyncio.get_running_loop().call_soon_threadsafe, on_created)
         await in_thread(follow, self._stream, recording, self.clock, notify, last)
@@ -285,8 +296,9 @@ def follow(
 
 
 def describe(file: BinaryIO, time: float) -> StoredSnapshot:
-    """Check a snapshot's digest and pages, read its revisions, and rewind the file. The result
-    has no series yet. Raises `Damaged`."""
+    """Check a snapshot file that was taken at the Unix time `time`, rewind it, and return its
+    description. The result's `series` is still empty. Raises `Damaged` if the digest or a page is
+    wrong."""
     file.flush()
     try:
         opened = SnapshotFile("", file.fileno())

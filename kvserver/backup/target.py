@@ -1,4 +1,8 @@
-"""The place where backups are stored: a directory, or a prefix in an object store."""
+"""The *target*, where a backup is stored: a directory, or a prefix in an S3 bucket.
+
+This module has the interface, its implementation for directories, and the temporary files for
+downloads. `bucket.py` has the implementation for S3.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import io
 import os
 import re
 import shutil
+import stat
 import tempfile
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -81,14 +86,16 @@ def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
 
 
 class Directory:
-    """A `Target` in the file system. Only the owner can read its files. obstore's local store isn't
-    used, because it neither syncs files nor sets their mode."""
+    """A `Target` in the file system. `Target` describes the methods and their errors.
+
+    Files are synced to disk, and only their owner can read them. The local store of the obstore
+    library guarantees neither, so it isn't used."""
 
     def __init__(self, root: Path) -> None:
         self.url = str(root)
         self._root = root.absolute()
         self._written: tuple[os.stat_result, Path] | None = None
-        """The root at the time of the last write, and the file that was written."""
+        """The root directory's `stat` at the last write, and the file that was written."""
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._converting_errors("read"), suppress(FileNotFoundError):
@@ -146,14 +153,15 @@ class Directory:
             _sync(path.parent)
 
     def _give_to_folder_owner(self, descriptor: int, folder: Path) -> None:
-        """Make the folder's owner the owner of a new file. Otherwise that user couldn't read a file
-        that root has written."""
+        """Give a new file the same owner as its folder. Otherwise, after a backup that ran as root,
+        the folder's owner couldn't read the file."""
         owner = folder.stat()
         if os.fstat(descriptor).st_uid != owner.st_uid:
             try:
                 os.fchown(descriptor, owner.st_uid, owner.st_gid)
             except PermissionError:
-                if not owner.st_mode & 0o022:  # otherwise, others are meant to write there
+                is_shared_folder = owner.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+                if not is_shared_folder:
                     text = f"{folder} belongs to another user: run this as the user {owner.st_uid}"
                     raise TargetError(text) from None
 

@@ -1,4 +1,4 @@
-"""Lets a runner's event loop wait for blocking calls, and for what other threads do."""
+"""Lets a backup's event loop run blocking calls in threads, and wait for conditions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ T = TypeVar("T")
 
 
 class _DaemonThreads(Executor):
-    """Starts a thread for each call. A process waits for a pool's threads before it exits, and a
+    """Starts a daemon thread for each call.
+
+    A `ThreadPoolExecutor` could keep the process from exiting: Python waits for its threads, and a
     call to a frozen disk or object store may never return."""
 
     def submit(self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
@@ -32,7 +34,7 @@ class _DaemonThreads(Executor):
 
 
 async def in_thread(function: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
-    """Call a blocking function. If the task is cancelled, the call continues without it."""
+    """Call a blocking function in a new thread. Cancelling the task doesn't stop the thread."""
     call = partial(function, *arguments, **options)
     return await asyncio.get_running_loop().run_in_executor(_DaemonThreads(), call)
 

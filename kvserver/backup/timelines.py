@@ -1,4 +1,8 @@
-"""Describes timelines to a person who has to choose one."""
+"""Describes a backup's timelines to a person who has to choose which one to restore.
+
+A timeline is one history of the data. The backup begins a new timeline when the cluster was
+restored or may have lost data.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,8 @@ class Timeline:
 
 
 def describe_timeline(catalog: Catalog, number: int) -> Timeline:
-    """Describe a timeline. This downloads its last state. Raises `BackupError`."""
+    """Describe a timeline. This downloads its last state, to count the keys. Raises `BackupError`
+    if the timeline doesn't exist or the download fails."""
     periods = catalog.of_timeline(number).periods
     last = periods[-1]
     reason = "the backup was started" if number == 1 else "of something that wasn't recorded"

@@ -1,13 +1,18 @@
-"""Users and roles, which no watch reports.
+"""Reads users and roles for a backup, and combines them for a restore.
 
-They come only from snapshots, which are atomic and have the password hashes. Every sample reads
-their version, and a snapshot is downloaded when that has changed. A restored cluster repeats
-versions. So a series inherits its parent's users only if the Raft log goes on, and only until it
-has downloaded a snapshot.
+A watch doesn't report changes of users, and only a snapshot has their password hashes. So the
+backup regularly reads the users' version (`AuthVersion`), and downloads a snapshot when that
+version has changed.
 
-A restore takes the users from a snapshot that has the same version as the restored moment. If there
-is no such snapshot, it grants only the access that the snapshots before and after the moment have
-in common. If there is no later snapshot either, the users lose their passwords and roles.
+A restored cluster can have the same version with other users. So after an interruption, the backup
+reuses the users that it has stored only if the cluster hasn't begun a new Raft log, and only until
+it has downloaded the next snapshot.
+
+A restore to some moment chooses the users as follows:
+
+1. If a snapshot has the version of that moment, its users are restored.
+2. Otherwise, users get only the access that the snapshots before and after the moment both grant.
+3. If there is no snapshot after the moment, the users lose their passwords and roles.
 """
 
 from __future__ import annotations
@@ -116,7 +121,7 @@ class Users:
 
 
 def users_in(image: Image) -> Users:
-    """Return the users of a snapshot. Raises `ImageError`."""
+    """Return the users of a snapshot. Raises `ImageError` if the snapshot is damaged."""
     stored = dict(image.tables())
     tables: dict[str, dict[bytes, bytes]] = {}
     for table in (AUTH, AUTH_ROLES, AUTH_USERS):

@@ -1,8 +1,15 @@
-"""What a series knows about the cluster's users. It does no I/O.
+"""Tracks the cluster's users during one series (an uninterrupted run) of a backup, without I/O.
 
-A watch doesn't report users. A sample shows that their version has changed, and only a snapshot has
-their passwords. So the journal has two kinds of files: a *change* says between which points a new
-state began, and a *copy* has the users of a state."""
+A watch doesn't report changes of users. The backup notices them by polling the users' version, and
+must then download a snapshot, because only a snapshot has the password hashes. So the journal
+produces two kinds of files:
+
+- A *change* says that a new state of the users began between two points (a revision and a time).
+- A *copy* has the users and roles of one state.
+
+A *state* is identified by the version and a *generation*. The generation rises when earlier copies
+can no longer be trusted, for example because a restored cluster repeats versions.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +48,8 @@ class UsersJournal:
         return self._copied_state != self.state
 
     def inherit(self, users: Users) -> None:
-        """Use the parent's users until the copy from a snapshot replaces them."""
+        """Use `users`, which the previous series has stored, until a new snapshot provides a
+        copy."""
         self._inherited_state = self.state
         self.unstored.append((UsersFile(self._next_index(), self.state, is_copy=True), users))
 
@@ -55,7 +63,8 @@ class UsersJournal:
         self._change(UsersState(self.state.series, self.generation, version), since, until)
 
     def note_denial(self, since: Point) -> None:
-        """Record that the backup has lost its access: authentication is on, with unknown users."""
+        """Record that the cluster has denied the backup access. From `since` on, authentication
+        counts as enabled, and the users as unknown."""
         self.generation += 1
         before = Point(since.revision, since.time_ms - 1)
         self.note_change(self.state.version._replace(is_enabled=True), before, before)

@@ -1,4 +1,12 @@
-"""Proves that a backup can be restored."""
+"""Checks that a backup can be restored, with increasing effort:
+
+- `listed_problems` finds missing and truncated objects in the listings.
+- `verify` restores one state (a `Moment`) to a temporary directory.
+- `find_problems` reads all snapshots, changes and users.
+
+A *series* is a recording without a break. A *period* is a chain of series that begins with a
+snapshot and skips no revision.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +32,11 @@ CLUSTER = NewCluster("default", {"default": ("http://localhost:2380",)}, "verify
 
 
 def verify(moment: Moment) -> Restored:
-    """Restore a moment to a temporary data directory. The result has the size of its database.
-    Raises `BackupError`, also for damage that a restore would work around."""
+    """Restore a moment to a temporary data directory. The result has the size of the restored
+    database.
+
+    Raises `BackupError` if that fails. This includes damage that a real restore would work around,
+    for example by using an older snapshot."""
     for file in copies_around(*moment.users_files()):
         format.read_users(moment.target, file)
     try:
@@ -74,8 +85,8 @@ def _restore(moment: Moment) -> Restored:
 
 
 def listed_problems(catalog: Catalog) -> Iterator[str]:
-    """Yield a sentence for each problem that shows without reading an object. Raises
-    `BackupError`."""
+    """Yield a sentence for each problem that the catalog and the objects' names show. Raises
+    `BackupError` if the target can't be listed."""
     yield from catalog.problems
     for series in catalog.series.values():
         indexes = {file.index for file in format.list_users(catalog.target, series.name)}
@@ -86,7 +97,8 @@ def listed_problems(catalog: Catalog) -> Iterator[str]:
 
 def find_problems(catalog: Catalog) -> Iterator[str]:
     """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
-    its changes lead to the keys of the next snapshot. Raises `BackupError`."""
+    its changes lead to the keys of the next snapshot. Raises `BackupError` if the check itself
+    fails, for example because the target is unavailable."""
     yield from listed_problems(catalog)
     for series in catalog.series.values():
         for file in format.list_users(catalog.target, series.name):
