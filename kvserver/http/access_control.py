@@ -47,9 +47,11 @@ class HttpAccessControl:
         return {"Vary": "Origin"}
 
     def caller_refusal(self, request: HttpRequest) -> HttpResponse | None:
-        """Return an error response if a JSON gateway request must be rejected, otherwise None. A
-        web page must have an allowed origin and send JSON. While authentication is enabled, a
-        client certificate must not contain a user name."""
+        """Return an error response if a JSON gateway request breaks one of these rules, otherwise
+        None:
+
+        - While authentication is enabled, a client certificate must not contain a user name.
+        - A request from a web page must have an allowed origin and the content type of JSON."""
         text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
             return text_response(400, text)

@@ -31,8 +31,10 @@ class ClientApp:
         self._plain = plain
 
     def wants_body_stream(self, method: str, path: str) -> bool:
-        """Whether the request is handled before its whole body has arrived. That is so for
-        streaming RPCs, even if their path is redirected, because their body may never end."""
+        """Whether the request must be handled before its whole body has arrived.
+
+        This is true for streaming RPCs, because their body may never end. It is also true if such a
+        request will only get a redirect, as for `//v3/watch`."""
         gateway = self._gateway
         if gateway is None or method != "POST":
             return False

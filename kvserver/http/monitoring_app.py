@@ -38,6 +38,7 @@ from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 GZIP_LEVEL = 1
 """The gzip level for /metrics: the fastest, because compression blocks the event loop."""
+ACCEPT_ENCODING_LENGTH_MAX = 1024
 LIVEZ_CHECKS = ("serializable_read",)
 READYZ_CHECKS = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
 
@@ -54,6 +55,7 @@ class HealthCounters:
         self.last: dict[tuple[str, str], int] = {}
         """The latest result of each (endpoint, check name): 1 if it passed, 0 if it failed."""
         self.checks: Counter[tuple[str, str, str]] = Counter()
+        """The number of results for each (endpoint, check name, "success" or "error")."""
 
 
 class ScrapeCounters:
@@ -241,6 +243,7 @@ class MonitoringApp:
     async def _probe(
         self, request: HttpRequest, endpoint: str, names: tuple[str, ...]
     ) -> HttpResponse:
+        """Answer /livez or /readyz by running the checks `names`, except those in `?exclude=`."""
         query = request.parameters()
         excluded = set(query.get("exclude", ()))
         unknown = excluded.difference(names)
@@ -265,6 +268,7 @@ class MonitoringApp:
         return text_response(200, verbose + "ok")
 
     async def _run_check(self, endpoint: str, name: str) -> str:
+        """Run and count one check. Return why it failed, or "" if it passed."""
         reason = ""
         try:
             await self._checks[name]()
@@ -284,8 +288,8 @@ class MonitoringApp:
     async def _check_linearizable(self) -> None:
         if not self.are_client_ports_open:
             raise errors.RequestError("the member is still starting: it is waiting for a quorum")
-        # As in etcd, the check also fails while the disk is stalled.
         await self._reads.readable()
+        # Also wait for pending WAL writes, so that a stalled disk fails the check, as in etcd.
         written = asyncio.Event()
         self._storage.after_appends(written.set)
         try:
@@ -301,7 +305,7 @@ class MonitoringApp:
 
 def accepts_gzip(accepted: str) -> bool:
     """Whether an Accept-Encoding header accepts gzip, that is, with a weight other than 0."""
-    for choice in accepted[:1024].split(","):
+    for choice in accepted[:ACCEPT_ENCODING_LENGTH_MAX].split(","):
         coding, _, weight = choice.replace(" ", "").partition(";q=")
         if coding == "gzip":
             return not weight or weight.strip("0.") != ""

@@ -44,6 +44,8 @@ from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, text_respon
 
 PROTOBUF = {"Content-Type": "application/protobuf"}
 ID_DIGITS_MAX = 20
+REVISION_KEY_LENGTHS = (17, 18)
+"""The lengths in bytes of a record's key in the database: for a put, and for a deletion."""
 NOT_CAUGHT_UP = "waiting for node to catch up its applied index has timed out"
 PRECONDITION_ERRORS = (
     errors.MemberNotLearner,
@@ -202,6 +204,11 @@ class PeerApp:
     # -- hashes
 
     async def _hash_kv(self, request: HttpRequest) -> HttpResponse:
+        """Return this member's HashKV, so that another member can compare it with its own hash.
+
+        The body is the same as etcd's. Keydeck adds headers, which `rpc/peers/peer_hashes.py`
+        defines. If the request names a record in `RECORD_HEADER`, the response has that record's
+        checksum."""
         if request.method != "GET":
             return text_response(405, "Method Not Allowed", Allow="GET")
         if "x-etcd-cluster-id" in request.headers:
@@ -234,7 +241,7 @@ class PeerApp:
         }
         if revision < 0:  # a damaged member requests revision -1
             headers[LOG_HEADER] = str(replay_bytes(self._node))
-        if len(revision_key) in (17, 18):  # the key length of a put or of a tombstone
+        if len(revision_key) in REVISION_KEY_LENGTHS:
             rows = self._store.backend.scan(revision_key, revision_key + b"\0", 1)
             record = b""
             if rows:

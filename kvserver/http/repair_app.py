@@ -62,6 +62,7 @@ class RepairApp:
             return text_response(200, "ok")
         if request.path != "/health":
             return text_response(503, "this member is repairing itself")
-        if request.parameters().get("serializable") == ["true"]:  # the older liveness probe
+        # Liveness probes from before /livez existed use /health?serializable=true.
+        if request.parameters().get("serializable") == ["true"]:
             return HttpResponse(200, TEXT_HEADERS, b'{"health":"true","reason":""}')
         return text_response(503, '{"health":"false","reason":"REPAIRING"}')

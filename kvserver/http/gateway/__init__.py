@@ -13,7 +13,7 @@ Differences from etcd:
 - A web page gets HTTP 415 unless it sends `content-type: application/json`. Browsers send that type
   to other hosts only after an OPTIONS request, and then without client certificates.
 - Invalid JSON in the first request of a stream gets HTTP 400, like any other invalid JSON.
-- The metadata field `grpcgateway-accept` is always present, so the name in a client certificate is
-  never the identity of a gateway call.
+- A client certificate never identifies the user of a gateway call. To ensure that, every call is
+  marked with the metadata field `grpcgateway-accept`.
 - HTTP trailers are not supported.
 """

@@ -1,7 +1,8 @@
-"""Translates JSON requests to handler calls, and replies to JSON (spec/wire-api.md §4.2, §4.3).
+"""Serves the JSON gateway, through which HTTP clients such as curl call the gRPC API.
 
-A stream's HTTP status depends on its first message, so nothing is sent before that. Used only on
-the event loop.
+Each JSON request is converted to protobuf and passed to the method's gRPC handler. The reply is
+converted back to JSON (spec/wire-api.md §4.2, §4.3). A streaming call sends no HTTP headers until
+its first reply or error, which decides the HTTP status. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -78,8 +79,8 @@ class Gateway:
             if len(request.body) > SMALL_BYTES:
                 await _reserve_memory(call, len(request.body))
             if binding.method.is_task:
-                # Release the memory now, because the call may wait for a later request that needs
-                # it. For example, a Campaign waits for the leader's Resign.
+                # Release the reserved memory now, to avoid a deadlock. For example, a Campaign
+                # waits for the leader's Resign, and that Resign may be waiting for memory.
                 request.remote.requests.release(call)
             body = await self._to_protobuf(binding, call, request.body)
             if seconds is not None:
@@ -118,7 +119,7 @@ class Gateway:
         caller = LocalCall(metadata_of(request), remote)
         splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
         is_first = True
-        cost = 0
+        bytes_in_turn = 0
         held_bytes = 0
 
         def set_held_bytes(size: int) -> None:
@@ -131,16 +132,16 @@ class Gateway:
                 for start in range(0, len(piece), BYTES_PER_TURN):
                     set_held_bytes(len(piece) + splitter.held_bytes)
                     part = piece[start : start + BYTES_PER_TURN]
-                    cost += len(part)
+                    bytes_in_turn += len(part)
                     for json in splitter.feed(part):
                         yield await self._to_protobuf(binding, caller, json)
                         is_first = False
-                        cost += REQUEST_COST_BYTES
-                        if cost >= BYTES_PER_TURN:
-                            cost = 0
+                        bytes_in_turn += REQUEST_COST_BYTES
+                        if bytes_in_turn >= BYTES_PER_TURN:
+                            bytes_in_turn = 0
                             await self._queue.next_turn()
-                    if cost >= BYTES_PER_TURN:
-                        cost = 0
+                    if bytes_in_turn >= BYTES_PER_TURN:
+                        bytes_in_turn = 0
                         await self._queue.next_turn()
                 # Free this memory, because the stream may now be idle for a long time.
                 piece = b""
@@ -156,7 +157,8 @@ class Gateway:
             set_held_bytes(0)
 
     async def _to_protobuf(self, binding: Binding, caller: LocalCall, json: bytes) -> bytes:
-        """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
+        """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError` if the
+        request is invalid, or larger than the caller may send."""
         size_max = binding.method.request_bytes_max
         if len(json) > size_max * JSON_BYTES_PER_BYTE:
             raise too_large(len(json), size_max * JSON_BYTES_PER_BYTE)

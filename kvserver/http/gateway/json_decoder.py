@@ -58,8 +58,11 @@ _decoder = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def decode(kind: type[Message], body: bytes, txn_ops_max: int = TXN_OPS_MAX) -> Message:
-    """Decode the first JSON value of the body, ignoring the rest. An empty body is an empty
-    message. Raises `BadJson`."""
+    """Decode the first JSON value of the body as a message of type `kind`, and ignore the rest. An
+    empty body is an empty message.
+
+    Raises `BadJson` if the JSON is invalid, doesn't fit `kind`, or has too many values (see
+    `VALUES_PER_TXN_OP`)."""
     message = kind()
     values_max = VALUES_PER_TXN_OP * max(txn_ops_max, TXN_OPS_MAX)
     # This estimate also counts characters inside strings. That matters little: base64 has none of
@@ -206,7 +209,8 @@ class JsonSplitter:
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add `data` to the buffer and return the JSON objects now complete. Raises `BadJson`."""
+        """Add `data` to the buffer, and return the JSON objects that are now complete. Raises
+        `BadJson` if the incomplete rest is longer than `bytes_max`."""
         self._buffer += data
         objects = []
         while (end := self._end_of_object()) is not None:

@@ -18,6 +18,7 @@ from kvserver.transport.memory_share import MemoryAccount
 from kvserver.wire.decoding import decode_trusted
 
 IMMEDIATE_BYTES_MAX = 8 * 1024
+"""A reply up to this size is converted to JSON without first letting other work run."""
 
 OK_HEADERS = JSON_HEADERS | {"Grpc-Metadata-Content-Type": "application/grpc"}
 
@@ -42,7 +43,7 @@ HTTP_STATUS: dict[int, int] = {
 
 
 def refusal(code: int, message: str, status: int | None = None) -> HttpResponse:
-    """Build the error response for a gRPC status."""
+    """Build the error response for the gRPC status `code`. `status` overrides the HTTP status."""
     headers = JSON_HEADERS
     if code == Code.UNAUTHENTICATED:
         headers = JSON_HEADERS | {"WWW-Authenticate": message}
@@ -69,8 +70,9 @@ async def to_json(
 ) -> bytes:
     """Convert the protobuf reply in `parts` to JSON.
 
-    `account` counts the reply's memory only during the conversion. So the caller must pass the
-    result to the transport before its next `await`, and must not keep the result."""
+    The reply counts against the client's memory budget (`account`) only during the conversion. So
+    that no memory goes uncounted, the caller must pass the result to the transport without an
+    `await` in between, and must not keep the result."""
     size = sum(map(len, parts))
     owner = object()
     account.hold(owner, size * RESPONSE_COPIES)

@@ -86,6 +86,9 @@ def register_event_loop(
 
 
 def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
+    """Register the metrics of the memory budget for clients. A *share* is the part of the budget
+    for one purpose, such as requests or responses."""
+
     def used_bytes() -> list[tuple[dict[str, str], int]]:
         budget.refresh()
         return [({"share": share.name}, share.used_bytes) for share in budget.shares]

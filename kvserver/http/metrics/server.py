@@ -131,6 +131,7 @@ def register_settings(registry: Registry, config: Config) -> None:
 
 
 def register_certificates(registry: Registry, ends: Callable[[], Mapping[str, float]]) -> None:
+    """Register the expiry times of certificates. `ends` returns these Unix times, by flag name."""
     registry.labelled(
         "keydeck_certificate_expiry_timestamp_seconds",
         "gauge",
@@ -145,7 +146,7 @@ def register_requests(
     times = runtime.request_times
     auth = applier.auth.store
 
-    def settled(histograms: LabelledHistograms) -> Samples:
+    def current_samples(histograms: LabelledHistograms) -> Samples:
         times.flush_quick_reads()
         return histograms.samples()
 
@@ -158,7 +159,7 @@ def register_requests(
         ("request", "Time from a request to its response.", times.requests),
         ("range", "Time to read a range.", times.ranges),
     ):
-        read = partial(settled, histograms)
+        read = partial(current_samples, histograms)
         registry.labelled(f"etcd_server_{name}_duration_seconds", "histogram", help_text, read)
     registry.labelled(
         "etcd_server_client_requests_total",
@@ -180,12 +181,12 @@ def register_health(registry: Registry, alarms: Alarms, health: HealthCounters) 
             yield {"server_id": f"{owner:x}", "alarm_type": alarm_name(kind)}, 1
 
     def last() -> Samples:
-        for (root, name), value in health.last.items():
-            yield {"type": root, "name": name}, value
+        for (endpoint, name), value in health.last.items():
+            yield {"type": endpoint, "name": name}, value
 
     def total() -> Samples:
-        for (root, name, status), count in health.checks.items():
-            yield {"type": root, "name": name, "status": status}, count
+        for (endpoint, name, status), count in health.checks.items():
+            yield {"type": endpoint, "name": name, "status": status}, count
 
     registry.labelled(
         "etcd_debugging_server_alarms", "gauge", "1 for each active alarm.", active_alarms

@@ -59,6 +59,7 @@ def register_disk(
         "The share of the database that a running defragmentation has copied.",
         lambda: defragmenter.copied_share,
     )
+    # A scrub reads the whole database in the background, and verifies each row's checksum.
     registry.counter(
         "keydeck_scrub_passes_total", "Scrubs that found no damage.", lambda: stats.scrubs
     )
