@@ -13,7 +13,7 @@ from console.cluster_api.client_pool import clients
 from console.models import Cluster
 from kvserver.admin.fan_out import fan_out
 from kvserver.admin.health.diagnosis import Health
-from kvserver.admin.history.changes_service import Around, best_authors, find_revision
+from kvserver.admin.history.changes_service import AdjacentChanges, best_authors, find_revision
 from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
@@ -44,7 +44,7 @@ refused. The dictionary's key is the connection's (ID, `changed_at`, etcd user).
 _lock = threading.Lock()
 
 
-def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Around | None:
+def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> AdjacentChanges | None:
     """Ask the members that responded in `health` for the revision at a time. Returns None if they
     have no records, or don't show them to this user."""
     endpoints = [Endpoint.parse(row.member.reached_at) for row in health.rows if row.member.status]

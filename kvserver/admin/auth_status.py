@@ -26,7 +26,8 @@ def auth_status(client: Client) -> rpc_pb2.AuthStatusResponse:
 
 def _is_cluster_below_3_5(client: Client) -> bool:
     """Whether the cluster's version is below 3.5. No gRPC call returns that version, so this asks
-    the cluster to validate a downgrade to 3.4, which changes nothing (spec/maintenance.md W2)."""
+    the cluster to validate a downgrade to 3.4, which changes nothing (spec/maintenance.md W2).
+    If the cluster rejects that downgrade, it counts as below 3.5."""
     request = rpc_pb2.DowngradeRequest(action=rpc_pb2.DowngradeRequest.VALIDATE, version="3.4")
     try:
         client.read(lambda stubs: stubs.maintenance.Downgrade, request)

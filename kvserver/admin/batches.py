@@ -19,8 +19,8 @@ BYTES_MAX = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One key to be put, or deleted when `value` is None. `base` is the mod_revision that was
-    read, 0 for a new key."""
+    """One key to be put, or deleted when `value` is None. `base` is the key's mod_revision when
+    it was read, or 0 for a new key. With `keeps_lease`, the put keeps the key's current lease."""
 
     key: bytes
     base: int
@@ -88,7 +88,7 @@ T = TypeVar("T", bound=_Sized)
 
 def batched(changes: Iterable[T], ops_max: int = 0) -> Iterator[list[T]]:
     """Group changes into batches of at most `ops_max` (default OPS_MAX) changes and BYTES_MAX
-    bytes. A larger change is a separate batch."""
+    bytes. A single change that exceeds BYTES_MAX becomes a separate batch."""
     batch: list[T] = []
     size = 0
     for change in changes:

@@ -1,4 +1,7 @@
-"""Calls of Keydeck's Clients service, which lists and disconnects clients. etcd doesn't have it."""
+"""Calls of Keydeck's Clients service, which lists and disconnects clients. etcd doesn't have it.
+
+A member knows only its own clients, so each call goes to all endpoints. A function raises
+`CallFailed` only if the call fails on every endpoint."""
 
 from __future__ import annotations
 
@@ -17,14 +20,15 @@ PREFERRED_ERROR_CODES = (
     Code.NOT_FOUND,
     Code.UNIMPLEMENTED,
 )
-"""The error codes in order of preference, for when several members return different errors."""
+"""If the members fail with different errors, the error whose code comes first here is raised."""
 
 
 def list_clients(
     client: Client, seconds: float, address: str = ""
 ) -> list[clients_pb2.ConnectedClient]:
     """List the clients connected to all endpoints, busiest first. With `address`, return only that
-    client and its watches. Raises `CallFailed`, with UNIMPLEMENTED for etcd."""
+    client and its watches. `seconds` is the timeout. Raises `CallFailed` if the call fails on all
+    endpoints; on etcd, the code is UNIMPLEMENTED."""
     request = clients_pb2.ClientsRequest(address=address)
     responses = _call_all(client, lambda stubs: stubs.clients.List, request, seconds)
     # Remove duplicates, because two endpoints may lead to the same member.
@@ -34,7 +38,8 @@ def list_clients(
 
 def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.BusyKey]:
     """Count requests on all endpoints for `seconds` and return the busiest keys and ranges first.
-    `timeout` is the additional time allowed for the call. Raises `CallFailed`."""
+    `timeout` is the additional time allowed for the call. Raises `CallFailed` if the call fails on
+    all endpoints."""
     request = clients_pb2.BusyKeysRequest(seconds=seconds)
     responses = _call_all(client, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout)
     total: dict[tuple[bytes, bytes], clients_pb2.BusyKey] = {}

@@ -1,8 +1,11 @@
 """Keeps a client away from endpoints that belong to another cluster.
 
-That can happen when a machine restarts with an empty disk and creates a new cluster, or when the
-machine is reused for another cluster. The check needs no quorum, and sends no password or token. It
-protects against accidents only, because a server can report any ID."""
+An endpoint can change clusters when its machine restarts with an empty disk and creates a new
+cluster, or when the machine is reused. So the guard asks each endpoint for its cluster ID. An
+endpoint is "confirmed" if it reports the expected ID, and "foreign" if it reports another ID.
+
+The check needs no quorum, and sends no password or token. It protects against accidents only,
+because a server can report any ID."""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ FRESH_SECONDS = 1.0
 """How long the result of a check is reused. Reusing it is safe, because replacing a server takes
 longer than this."""
 OTHERS_SECONDS = 0.3
-"""How long a check waits for the other endpoints once one has been confirmed."""
+"""How long a check waits for the other endpoints after the first endpoint is confirmed."""
+ADOPTION_SECONDS = 2.0
+"""Replaces OTHERS_SECONDS while the guard has no cluster ID and must adopt the most common ID."""
 NOWHERE = Endpoint.of_flag("unix:///dev/null", prefers_tls=False)
 """A placeholder for a client without a usable endpoint. Connecting to it fails."""
 
@@ -76,8 +81,9 @@ class EndpointGuard:
     def _request_cluster_ids(self, seconds: float) -> dict[Endpoint, int]:
         """Ask all endpoints for their cluster ID, and return the IDs that arrive in time.
 
-        Once an endpoint is confirmed, this doesn't wait for unused endpoints that didn't respond to
-        the previous check."""
+        After the first endpoint is confirmed, the remaining endpoints get a little more time.
+        Slow endpoints get none. An endpoint is slow if the client isn't using it, and the previous
+        request to it hasn't returned an ID."""
         deadline = monotonic() + seconds
         unused = self._requests.keys() - self._transport.config.endpoints
         slow = {endpoint for endpoint in unused if not _has_id(self._requests[endpoint])}
@@ -91,10 +97,10 @@ class EndpointGuard:
                 break
             ids = {request.result() for request in requests if request not in pending} - {0}
             if self.cluster_id in ids or (ids and not self.cluster_id):
-                others = [
+                awaited = [
                     request for endpoint, request in self._requests.items() if endpoint not in slow
                 ]
-                wait(others, OTHERS_SECONDS if self.cluster_id else min(seconds, 2.0))
+                wait(awaited, OTHERS_SECONDS if self.cluster_id else min(seconds, ADOPTION_SECONDS))
                 break
             wait(pending, deadline - monotonic(), FIRST_COMPLETED)
         return {

@@ -54,9 +54,13 @@ def fan_out(
     seconds: float,
     others_seconds: float | None = None,
 ) -> list[EndpointResult]:
-    """Send a request to several members at once, and return their results in order. With
-    `others_seconds`, calls that still run that long after the first result are cancelled. A member
-    that rejects the auth token hasn't executed the request, and gets it again with a new token."""
+    """Send a request to several members at once, and return their results in order.
+
+    `seconds` is the timeout of each call. A call's error is returned in its result, not raised.
+    With `others_seconds`, calls that still run that long after the first result are cancelled.
+
+    If a member rejects the auth token as expired, the request is sent to it again with a new token.
+    That is safe, because the member hasn't executed the request."""
     transport = client.transport
     try:
         metadata = transport.metadata()

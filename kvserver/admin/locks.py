@@ -1,7 +1,8 @@
 """Finds the holders and waiters of locks, from the keys that the official clients write.
 
-etcd's clients and the Lock and Election services create the key `NAME/LEASE`, with the lease in
-hexadecimal. The oldest key of a name holds the lock or leads; the others wait in creation order.
+For each client that wants a lock, etcd's libraries and the Lock and Election services create the
+key `NAME/LEASE`, with the lease ID in hexadecimal. The client with the oldest key under `NAME/`
+holds the lock, or leads the election. The other clients wait, in the order of their keys' creation.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class HeldLock:
 
 
 def find_locks(client: Client, prefix: bytes, seconds: float) -> list[HeldLock]:
-    """All locks, or those under a prefix. Raises `CallFailed` and `TooManyLeases`."""
+    """Return the locks under `prefix`, or all locks if it is empty, sorted by name.
+
+    `seconds` is the timeout of each call. Raises `CallFailed` if a call fails, and `TooManyLeases`
+    if `prefix` is empty and the cluster has more than LEASES_MAX leases."""
     client = client.with_options(timeout_seconds=seconds)
     keys = client.iterate(prefix) if prefix else _leased_keys(client)
     queues: dict[bytes, list[kv_pb2.KeyValue]] = {}

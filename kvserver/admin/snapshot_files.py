@@ -1,4 +1,10 @@
-"""Reads snapshot files of Keydeck and etcd."""
+"""Reads snapshot files of Keydeck and etcd, without restoring them.
+
+A snapshot is a bbolt database followed by a digest. Its key bucket has one record for each version
+of each key. A record is stored under its encoded revision, the "revision key".
+
+The functions raise `BackupError` if the file is damaged or isn't a snapshot, and `OSError` if it
+can't be read."""
 
 from __future__ import annotations
 
@@ -19,7 +25,8 @@ from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tomb
 
 
 def backup_status(path: str) -> Status:
-    """Verify a snapshot's digest and pages; return its status. Raises BackupError or OSError."""
+    """Verify a snapshot's digest and pages, and return its status. Raises `BackupError` if the file
+    is invalid, and `OSError` if it can't be read."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
         return image_status(file.image)
@@ -27,7 +34,8 @@ def backup_status(path: str) -> Status:
 
 @dataclass(frozen=True, slots=True)
 class BackupRecord:
-    """One version of a key, stored under `revision_key`. A tombstone has only a key."""
+    """One version of a key, stored under `revision_key`. If the record marks a deletion (a
+    tombstone), `kv` has only a key."""
 
     revision_key: bytes
     kv: kv_pb2.KeyValue
@@ -43,7 +51,7 @@ class BackupRecord:
 
 def backup_records(path: str) -> Iterator[list[BackupRecord]]:
     """Verify the digest, then yield all records in revision order, one page at a time. Raises
-    BackupError or OSError."""
+    `BackupError` if the file is invalid, and `OSError` if it can't be read."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
         for pairs in _key_bucket(file.image).items():
@@ -52,7 +60,7 @@ def backup_records(path: str) -> Iterator[list[BackupRecord]]:
 
 def backup_record(path: str, revision_key: bytes) -> BackupRecord | None:
     """Return the record that the snapshot file stores under `revision_key`, or None. Raises
-    BackupError or OSError."""
+    `BackupError` if the file is invalid, and `OSError` if it can't be read."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         data = _key_bucket(file.image).get(revision_key)
     return None if data is None else _record(revision_key, data)

@@ -1,4 +1,7 @@
-"""Computes a member's load and latencies from consecutive readings of its metrics."""
+"""Computes a member's load and latencies from consecutive readings of its metrics.
+
+Most metrics are totals since the member started, so they don't show what it is doing now. This
+module compares two "readings" (fetches of /metrics). The time between them is an "interval"."""
 
 from __future__ import annotations
 
@@ -78,13 +81,15 @@ def _requests(metrics: Metrics) -> tuple[float, float]:
 
 
 def observed_seconds(intervals: Sequence[Activity], name: str) -> list[float]:
-    """The 99th percentiles of the latency `name`, from the intervals that have observed it."""
+    """Return each interval's 99th percentile of the latency `name`, such as "fsync". Intervals
+    without such an operation are left out."""
     return [interval.p99_seconds[name] for interval in intervals if name in interval.p99_seconds]
 
 
 def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
-    """Return the lowest of the last three 99th percentiles of each latency, so that a single slow
-    sync doesn't count as a slow disk. `intervals` must be sorted, oldest first."""
+    """For each latency, take its last three 99th percentiles and return the lowest. That way, a
+    single slow sync doesn't count as a slow disk. A latency that was measured in fewer than three
+    intervals is left out. `intervals` must be sorted, oldest first."""
     sustained = {}
     for name in LATENCIES:
         recent = observed_seconds(intervals, name)[-SUSTAINED_INTERVALS:]

@@ -1,9 +1,12 @@
 """Diagnoses a cluster's health from observed member statuses. It does no I/O, and is used by `kvctl
 doctor`, the console and the Kubernetes operator.
 
+`diagnose` returns the state of each member (its "row") and a list of findings. A finding is the
+result of one check, such as "m2 is down", with a severity and advice.
+
 A member that this client can't reach may still be running. It counts as down only if other members
-or its supervisor confirm that. Advice that can lose data is given only after such a confirmation,
-or if a member reports that it has no leader."""
+or its supervisor, such as Kubernetes, confirm that. Advice that can lose data, such as restoring a
+backup, is given only if members are confirmed to be down, or report that they have no leader."""
 
 from __future__ import annotations
 
@@ -35,9 +38,9 @@ SKEW_SECONDS_MAX = 2.0
 their time in whole seconds."""
 DAY_SECONDS = 86_400
 SLOW_SECONDS = {"fsync": 0.032, "commit": 0.064, "network": 0.1024}
-"""The 99th percentile above which a lasting latency is slow. The charts and the Prometheus rules
-have the same limits. Each is the bound of a histogram bucket, because a percentile between two
-bounds is only interpolated."""
+"""A latency counts as slow if its 99th percentile stays above this limit. The charts and the
+Prometheus rules use the same limits. The numbers are bounds of histogram buckets, because between
+two bounds, a percentile is only an estimate."""
 SLOW_TEXTS = {
     "fsync": ("Writing the log to disk", "Give it a faster, dedicated disk."),
     "commit": ("Committing to the database", "Give it a faster disk."),
@@ -99,7 +102,7 @@ class Finding:
     command: str = ""
     member_id: int = 0
     about: tuple[str, ...] = ()
-    """The names of the members, if the problem is theirs and not the whole cluster's."""
+    """The names of the affected members. Empty if the finding is about the whole cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +117,8 @@ class Alarm:
 
     @property
     def label(self) -> str:
-        """The display text. It omits the member of a CORRUPT alarm, which may be intact."""
+        """The display text. For a CORRUPT alarm it names no member, because that alarm may name an
+        intact member."""
         return self.kind if self.kind == "CORRUPT" else f"{self.kind} on {self.member}"
 
 
@@ -337,8 +341,8 @@ def _member_health(
 
 
 def _lacks_leader(member: Member, observation: Observation, leader: Member | None) -> bool:
-    """Whether the member has no leader. A learner never campaigns, so it keeps reporting a leader
-    that it has lost; only the peer connections show that."""
+    """Whether the member has no leader. A learner never starts an election, so it keeps reporting
+    its old leader after losing the connection. So a learner's peer connections are checked too."""
     can_trust_peer_metrics = bool(member.status and leader and leader.status and observation.peers)
     is_disconnected = can_trust_peer_metrics and not observation.peers.get(member.id)
     return _reports_no_leader(member) or (member.is_learner and is_disconnected)
@@ -374,7 +378,7 @@ def _state_without_status(member: Member, observation: Observation, leader: Memb
         return State.DOWN
     is_required_voter = bool(member.id) and member in voters and len(voters) <= 2
     if has_quorum and (member is leader or is_required_voter):
-        return State.UNREACHABLE  # the read wouldn't have been confirmed without it
+        return State.UNREACHABLE  # it must be running, or there would be no quorum
     return State.UNKNOWN
 
 
@@ -389,8 +393,8 @@ def _is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
 def is_defragmenting_enough(in_use_bytes: int, quota_bytes: int) -> bool:
     """Whether defragmenting is certain to bring a database well below its quota.
 
-    False only means that this is uncertain, because `in_use_bytes` includes half-empty pages, which
-    defragmenting also shrinks."""
+    If the result is false, defragmenting may still be enough. It also merges half-empty pages, so
+    the database can become smaller than `in_use_bytes`."""
     return quota_bytes != 0 and not _is_near_quota(in_use_bytes, quota_bytes)
 
 
@@ -524,7 +528,7 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             "Data corrupt",
             "CORRUPT alarm: the members' data differs, and writes are rejected.",
             "Compare the hashes to find the member that differs from the others; the alarm "
-            "may name an intact one. Replace the member that differs, then disarm the alarm.",
+            "may name an intact member. Replace the member that differs, then disarm the alarm.",
             "kvctl endpoint hashkv --cluster",
         )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
@@ -857,7 +861,8 @@ def _check_versions(members: Sequence[Member]) -> Iterator[Finding]:
         if {status.server for status in statuses} >= {Server.KEYDECK, Server.ETCD}:
             advice = (
                 "This is expected during a move from etcd. Keep one etcd member until you are "
-                "sure: without it, the cluster's version rises, and going back is harder."
+                "sure that you won't go back. When the last etcd member is gone, the cluster's "
+                "version rises, and going back is harder."
             )
         else:
             advice = (

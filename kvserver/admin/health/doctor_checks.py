@@ -1,4 +1,10 @@
-"""The checks of `kvctl doctor` that take too long for a poll, or that judge settings."""
+"""Runs the checks of `kvctl doctor`.
+
+`examine` begins with the quick diagnosis that the console and the operator also use. It then:
+
+- reads the members' metrics for a few seconds, to find slow disks and a slow network;
+- reads when the certificates expire;
+- looks for risky settings: no compaction, no TLS, no authentication, wrong URLs."""
 
 from __future__ import annotations
 
@@ -103,8 +109,8 @@ def _certificate_ends(
 ) -> dict[str, float]:
     """Return when the certificate at each URL expires.
 
-    A member logs each rejected connection to its peer port. So that port is skipped for Keydeck
-    members, which report the expiry in their metrics."""
+    The peer ports of Keydeck members are skipped, because their metrics already report the expiry,
+    and a rejected connection would appear in their logs."""
     timeouts = {member.reached_at: seconds for member in members}
     for member in members:
         if not member.runs_keydeck:
@@ -180,6 +186,7 @@ def _sample_disk_latencies(samplers: Sequence[_Sampler]) -> None:
 
 
 def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Finding]:
+    """Report that the disks are fast enough, or that there were too few writes to tell."""
     if any(row.is_stalled for row in health.rows):
         return  # a hung disk completes no sync, however many writes there are
     counts = {
@@ -194,7 +201,8 @@ def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Fin
 
 
 def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Finding]:
-    """Report a history that neither the members nor a client, such as Kubernetes, compacts."""
+    """Report if the history has never been compacted, unless a member reports automatic compaction.
+    `revision` is the current revision, and `readings` has the metrics of each member."""
     known = [metrics for metrics in readings if metrics.single(COMPACTED) is not None]
     is_compacted = any(metrics.total(COMPACTED) > 0 for metrics in known)
     has_auto_compaction = any(metrics.total(AUTO_COMPACTION) for metrics in known)
@@ -210,8 +218,11 @@ def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Fin
 
 
 def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Finding]:
-    """Report client URLs that other machines can use without TLS, or without any credentials, and
-    users whose permissions aren't enforced."""
+    """Report these security risks:
+
+    - other machines can reach a client URL without TLS;
+    - users exist, but authentication is off;
+    - no users exist, and other machines can connect without a client certificate."""
     urls = {url for member in members for url in (*member.endpoints, member.reached_at)}
     exposed = sorted(filter(is_on_network, urls))
     plain = [url for url in exposed if url.startswith("http://")]
@@ -230,7 +241,7 @@ def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Findin
                 Severity.WARN,
                 "Authentication is off",
                 "Users exist, but authentication is off, so every client has full access.",
-                "Make sure that all clients have their credentials, then enable it.",
+                "Make sure that all clients have their credentials, then enable authentication.",
                 "kvctl auth enable",
             )
         elif unguarded:

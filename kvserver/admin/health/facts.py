@@ -1,5 +1,6 @@
-"""Data types for the raw facts that a client observed about a cluster. `diagnose` interprets
-them."""
+"""Data types for the result of one poll of a cluster, such as each member's status or error.
+
+`observer.py` creates them, and `diagnosis.py` decides what they mean for the cluster's health."""
 
 from __future__ import annotations
 
@@ -74,6 +75,7 @@ class Member:
     """The advertised client URLs."""
     status: MemberStatus | None = None
     failure: str | None = None
+    """Why `status` is missing, as text for the user. `cause` classifies the reason."""
     round_trip_seconds: float | None = None
     reached_at: str = ""
     """The endpoint that returned `status`."""
@@ -83,15 +85,15 @@ class Member:
     """The 99th percentile of each latency in `metrics.LATENCIES` that was measured."""
     clock_offset_seconds: float | None = None
     last_repair: tuple[str, float] | None = None
-    """The part that the member last found damaged, and when it repaired itself, in Unix seconds."""
+    """The member's last repair of its own files: which part was damaged, and the Unix time."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """Maps each certificate or CA flag, such as `cert-file`, to the Unix time at which that
     certificate expires. Only Keydeck members report this."""
     memory_shortage: tuple[float, str] | None = None
     """For how many seconds calls have been waiting for memory, and the address of the client that
-    holds the most."""
+    holds the most memory."""
     also_reached_at: tuple[str, ...] = ()
-    """The other endpoints at which it responded, such as a load balancer."""
+    """The other endpoints at which the member responded, such as a load balancer."""
 
     @property
     def hex_id(self) -> str:
@@ -126,7 +128,8 @@ class Observation:
     """Maps each member ID to whether another member reports a connection to it in its metrics.
     Empty if that is unknown."""
     list_failure: str | None = None
-    """Why the member list couldn't be read. `members` is then an earlier list or the endpoints."""
+    """Why the member list couldn't be read. `members` then comes from an earlier list, or has one
+    item for each configured endpoint."""
     cluster_id: int = 0
     foreign_endpoints: tuple[str, ...] = ()
     """The configured endpoints that belong to another cluster."""

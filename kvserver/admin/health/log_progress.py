@@ -1,4 +1,8 @@
-"""Finds voters whose Raft log has stopped. An etcd member with a hung disk reports no error."""
+"""Finds voters whose Raft log has stopped growing.
+
+An etcd member with a hung disk reports no error, so only its commit index shows the problem. A
+voter is "behind" if its commit index is lower than the leader's. It is "stuck" if it stays behind,
+at the same index, for STUCK_SECONDS."""
 
 from __future__ import annotations
 
@@ -22,10 +26,11 @@ class LogProgress:
         return set(self._behind_since)
 
     def stuck_ids(self, members: Iterable[Member], now_seconds: float) -> frozenset[int]:
-        """Record a poll. Return the voters that report a leader, but have stayed at one commit
-        index while another member was ahead."""
+        """Record a poll. Return the IDs of the voters that know a leader, but have been behind at
+        the same commit index for STUCK_SECONDS."""
         statuses = {member.id: member.status for member in members if member.status}
-        # The current leader is the reference, because a member with another history may be ahead.
+        # Compare with the leader of the newest term, if it has responded. The highest index of all
+        # could belong to a member with a different history.
         ranks = [
             (status.raft_term, status.leader_id == id_, status.raft_index)
             for id_, status in statuses.items()

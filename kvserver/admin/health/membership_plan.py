@@ -26,7 +26,8 @@ class Quorum:
     voters: int
     up: int
     unsure: int = 0
-    """How many of the running voters may be behind, and so don't count as spare."""
+    """How many of the `up` voters may be lagging. They count toward the current quorum, but
+    `survives` doesn't rely on them."""
 
     @property
     def needed(self) -> int:
@@ -34,7 +35,8 @@ class Quorum:
 
     @property
     def survives(self) -> int:
-        """Return how many more voters can fail without losing the quorum; -1 if it is lost."""
+        """Return how many more voters can fail without losing the quorum; -1 if the quorum is
+        already lost."""
         if self.up < self.needed:
             return -1
         return max(0, self.up - self.unsure - self.needed)
@@ -42,15 +44,15 @@ class Quorum:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A precondition of a membership change. `text` describes the problem if it isn't met. If
-    `is_required` is false, that is only a warning."""
+    """A precondition of a membership change. `text` is shown if the precondition isn't met. An
+    unmet check blocks the change if `is_required`, and is otherwise only a warning."""
 
     name: str
     is_met: bool
     text: str
     is_required: bool = True
     remedy: str = ""
-    """The URL name of the page where the problem can be fixed."""
+    """The Django URL name of the console page where the problem can be fixed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,7 @@ class Plan:
     after: Quorum
     checks: tuple[Check, ...]
     points: tuple[str, ...] = ()
+    """The consequences of the change, as sentences for the user."""
 
     @property
     def unmet(self) -> list[Check]:
@@ -177,6 +180,7 @@ def bad_peer_urls(urls: Sequence[str]) -> str:
 def plan_add(
     health: Health, members: Sequence[Member], urls: Sequence[str], *, as_voter: bool
 ) -> Plan:
+    """Preview adding a member with the peer URLs `urls`, as a voter or as a learner."""
     before = quorum_of(health.rows)
     after = Quorum(before.voters + 1, before.up, before.unsure) if as_voter else before
     waiting = [row.member for row in health.rows if row.state is State.NOT_STARTED]
@@ -193,7 +197,7 @@ def plan_add(
         ),
         Check("urls-unused", not used, "; ".join(used)),
     ]
-    if before.needed <= before.up < before.voters:  # spec/cluster.md §3.6
+    if before.needed <= before.up < before.voters:  # a voter is down (spec/cluster.md §3.6)
         text = "The cluster may reject this while a voter is unavailable: repair or remove it first"
         checks.append(Check("voters-up", False, text, is_required=False))
     points = []
@@ -245,7 +249,7 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
 
 
 def _check_caught_up(health: Health, row: MemberHealth) -> list[Check]:
-    if row.state is State.UNREACHABLE:  # as through a tunnel to another member
+    if row.state is State.UNREACHABLE:  # for example, if a tunnel reaches only another member
         text = (
             f"{row.member.label} is running, but its progress can't be read from here. The leader "
             "refuses the promotion if it is behind"
@@ -309,6 +313,7 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
 def plan_update(
     health: Health, row: MemberHealth, members: Sequence[Member], urls: Sequence[str]
 ) -> Plan:
+    """Preview changing the peer URLs of the member in `row` to `urls`."""
     before = quorum_of(health.rows)
     taken = {
         url: member.label
@@ -322,13 +327,15 @@ def plan_update(
         Check("urls-unused", not used, "; ".join(used)),
     )
     points = (
-        "The other members will connect to these addresses. A wrong one disconnects this member.",
+        "The other members will connect to these addresses. A wrong address disconnects this "
+        "member.",
         "The member itself keeps its own settings: restart it with the new addresses.",
     )
     return Plan(before, before, checks, points)
 
 
 def plan_move(health: Health, row: MemberHealth) -> Plan:
+    """Preview transferring the leadership to the member in `row`."""
     before = quorum_of(health.rows)
     member = row.member
     leader = health.leader

@@ -89,7 +89,8 @@ class Metrics:
 
     @property
     def request_histogram(self) -> str | None:
-        """The first name in `REQUEST_TIMES` that the member reports."""
+        """The name of the most precise histogram of request durations that the member reports, or
+        None."""
         return next((name for name in REQUEST_TIMES if any(self.values(f"{name}_bucket"))), None)
 
     def request_p99_seconds(self, operations: Sequence[str], since: Metrics) -> float | None:
@@ -106,9 +107,11 @@ class Metrics:
         return Metrics([sample for sample in self.samples if sample.labels.get(label) in values])
 
     def quantile(self, name: str, share: float, since: Metrics | None = None) -> float | None:
-        """Return the quantile `share` of the histogram `name`, interpolated as Prometheus does. If
-        earlier metrics are passed as `since`, only newer observations count. Returns None if there
-        are no observations or the member has restarted in between."""
+        """Return a quantile of the histogram `name`, interpolated as Prometheus does. `share` is
+        between 0 and 1, such as 0.5 for the median.
+
+        If earlier metrics are passed as `since`, only newer observations count. Returns None if
+        there are no observations or the member has restarted in between."""
         counts: defaultdict[float, float] = defaultdict(float)
         for labels, value in self.values(f"{name}_bucket"):
             counts[float(labels["le"])] += value
@@ -118,20 +121,23 @@ class Metrics:
         if counts[inf] <= 0 or min(counts.values()) < 0:
             return None
         wanted = share * counts.pop(inf)
-        low = 0.0
-        below = 0.0
+        lower_bound = 0.0
+        count_below = 0.0
         for bound, count in sorted(counts.items()):
             if count >= wanted:
-                return low + (bound - low) * (wanted - below) / (count - below)
-            low = bound
-            below = count
-        return low
+                return lower_bound + (bound - lower_bound) * (wanted - count_below) / (
+                    count - count_below
+                )
+            lower_bound = bound
+            count_below = count
+        return lower_bound
 
 
 def read_metrics(
     config: ClientConfig, endpoint: Endpoint, seconds: float, *prefixes: str
 ) -> Metrics:
-    """Fetch a member's metrics whose names start with one of `prefixes`. Raises OSError."""
+    """Fetch a member's metrics whose names start with one of `prefixes`. `seconds` is the timeout.
+    Raises `OSError` if the request fails or the response is invalid."""
     try:
         with closing(http.client.HTTPConnection(endpoint.host, endpoint.port, seconds)) as session:
             if endpoint.is_tls:

@@ -1,8 +1,16 @@
 """Polls a cluster's members and collects the facts that a health diagnosis needs.
 
-It also works without a quorum, because each member answers Status and a serializable MemberList
-alone. The quorum is tested with an unauthenticated linearizable read. Even "permission denied"
-proves a quorum, because members check permissions only after confirming the read."""
+A poll has these steps:
+
+1. Request the Status of each configured endpoint and each advertised client URL.
+2. Test the quorum with a linearizable read, without credentials. Even "permission denied" confirms
+   the quorum, because a member checks permissions only after a majority has confirmed the read.
+3. Read the member list, and match the statuses to the members by ID. URLs aren't enough, because an
+   endpoint may be a load balancer or a tunnel (a forwarded port).
+4. If the quorum is unconfirmed, a status is missing or there is a learner, read from the metrics
+   which members are connected to their peers.
+
+Status and MemberList work without a quorum, because each member answers them from its own state."""
 
 from __future__ import annotations
 
@@ -123,29 +131,31 @@ class Observer:
         """Like `observe`, for a caller that doesn't poll regularly. It waits until each voter that
         is behind has advanced or counts as stuck, which takes up to `STUCK_SECONDS`."""
         observation = self.observe(seconds)
-        unmoved = self._log_progress.behind
-        while any(member_id not in observation.stuck_ids for member_id, _ in unmoved):
+        still_behind = self._log_progress.behind
+        while any(member_id not in observation.stuck_ids for member_id, _ in still_behind):
             threading.Event().wait(REPEAT_SECONDS)
             observation = self.observe(seconds)
-            unmoved &= self._log_progress.behind
+            still_behind &= self._log_progress.behind
         return observation
 
     def _observe(self, endpoints: Sequence[Endpoint], seconds: float) -> Observation:
         results = self._request_statuses(endpoints, seconds)
         responding = [result.endpoint for result in results if self._is_responding(result)]
-        confirmer, leaderless = self._test_quorum(responding, seconds)
+        quorum_endpoint, leaderless = self._test_quorum(responding, seconds)
         has_token = bool(self._transport.metadata(signs_in=False))
         if self._transport.config.user and (not has_token or any(map(_needs_token, results))):
-            results = self._sign_in(results, confirmer is not None, seconds)
+            results = self._sign_in(results, quorum_endpoint is not None, seconds)
         # The member that confirmed the read has the current list.
-        list_failure = self._refresh_member_list([confirmer] if confirmer else responding, seconds)
+        list_failure = self._refresh_member_list(
+            [quorum_endpoint] if quorum_endpoint else responding, seconds
+        )
         members = tuple(self._with_status(member, results, leaderless) for member in self._members)
-        needs_peers = confirmer is None or any(
+        needs_peers = quorum_endpoint is None or any(
             member.is_learner or not member.status for member in members
         )
         return Observation(
             members,
-            has_quorum=confirmer is not None,
+            has_quorum=quorum_endpoint is not None,
             peers=self._read_peers(responding, seconds) if needs_peers else {},
             list_failure=list_failure,
             cluster_id=self._cluster_id,
@@ -178,9 +188,9 @@ class Observer:
     def _prefers_advertised(self) -> bool:
         """Whether to address members at their advertised URLs instead of the configured endpoints.
 
-        That is better if a configured endpoint may be a load balancer. But if each member has a
-        separate tunnel, the tunnels are safer: an advertised URL may lead to another cluster from
-        this machine."""
+        Advertised URLs are better if a configured endpoint may be a load balancer. The configured
+        endpoints are safer if each is a tunnel to one member, because from this machine, an
+        advertised URL may lead to another cluster."""
         configured = self._configured
         members = self._members
         return (
@@ -264,14 +274,14 @@ class Observer:
             )
 
         leaderless: set[Endpoint] = set()
-        unasked = [*endpoints]
+        unasked_endpoints = [*endpoints]
         reads: dict[Any, Endpoint] = {}
         ended = Inbox[Any]()
         try:
-            while unasked or reads:
-                if unasked:
-                    call = start_read(unasked[0])
-                    reads[call] = unasked.pop(0)
+            while unasked_endpoints or reads:
+                if unasked_endpoints:
+                    call = start_read(unasked_endpoints[0])
+                    reads[call] = unasked_endpoints.pop(0)
                     call.add_done_callback(ended.put)
                 call = run(ended.take(deadline_in(NEXT_READ_SECONDS)))
                 if call is None:
@@ -282,7 +292,7 @@ class Observer:
                 if call.details() == NoLeader.message:
                     leaderless.add(endpoint)
                 elif call.details() == LEADER_CHANGED:
-                    unasked.append(endpoint)
+                    unasked_endpoints.append(endpoint)
         finally:
             for call in reads:
                 call.cancel()
@@ -291,8 +301,8 @@ class Observer:
     def _sign_in(
         self, results: Sequence[EndpointResult], has_quorum: bool, seconds: float
     ) -> list[EndpointResult]:
-        """Sign in and repeat the Status requests. If that fails, put the error into their
-        results."""
+        """Sign in and repeat the Status requests. If signing in fails, return `results` with that
+        error in the affected results."""
         failure = CallFailed(Code.UNAVAILABLE, "signing in needs a quorum", "", was_sent=False)
         if has_quorum:
             try:
@@ -342,6 +352,7 @@ class Observer:
         prefers_advertised = self._prefers_advertised()
 
         def preference(result: EndpointResult) -> tuple[bool, bool, bool, float]:
+            """The sort key that puts the best endpoint for reaching `member` first."""
             is_shared = result.endpoint not in own
             is_avoided = prefers_advertised and is_shared
             is_discovered = result.endpoint not in self._configured
@@ -422,8 +433,12 @@ class Observer:
     def _read_peers(self, endpoints: Sequence[Endpoint], seconds: float) -> dict[int, bool]:
         """Map each member ID to whether the metrics show that the member is connected.
 
-        A voter also counts as connected if it serves its own metrics, but a learner doesn't. It is
-        enough that one end reports a connection, because after a network partition, a late timeout
+        A member counts as connected if a peer reports a connection to it. In addition:
+
+        - a voter counts if it serves its own metrics;
+        - a learner counts if it reports a connection to a peer.
+
+        A report from one end of a connection is enough. After a network partition, a late timeout
         can leave the other end's metric at 0."""
         learners = {member.hex_id for member in self._members if member.is_learner}
         peers: dict[int, bool] = {}
@@ -473,8 +488,8 @@ def failure_reason(failure: CallFailed) -> str:
 
 
 def certificate_end(config: ClientConfig, endpoint: Endpoint, seconds: float) -> float | None:
-    """The Unix time at which the endpoint's certificate expires; None without a TLS handshake. The
-    certificate isn't verified, so that an expired one can be read."""
+    """The Unix time at which the endpoint's certificate expires; None if the TLS handshake fails.
+    The certificate isn't verified, so that it can be read even if it has expired."""
     try:
         context = tls_context(config)  # a TLS 1.2 handshake may need the client's certificate
         context.check_hostname = False

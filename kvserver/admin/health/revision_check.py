@@ -1,4 +1,7 @@
-"""Finds members with different data by their revisions, without a CORRUPT alarm."""
+"""Detects that members have different data, even if no CORRUPT alarm has been raised.
+
+Members that have applied the same entries must have the same revision. `has_revision_gap` looks for
+a hint in the members' statuses, and `check_revisions` tests it with reads."""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ def check_revisions(client: Client, health: Health) -> Iterator[Finding]:
                 Severity.DANGER,
                 "Data corrupt",
                 f"The members' data differs: {first} has revision {earlier}, {second} has {later}.",
-                "Replace the member with the wrong data, or restore all members from one file.",
+                "Replace the member that has the wrong data, or restore all members from the same "
+                "snapshot.",
                 "kvctl endpoint hashkv --cluster",
             )

@@ -1,7 +1,8 @@
-"""Finds omitted steps in the setup of a cluster that works at the moment.
+"""Finds steps that an administrator has forgotten, in a cluster that works for now.
 
-Only `kvctl doctor` reports them. They are normal while a change is under way, so the console raises
-no alerts for them, and the operator doesn't wait for them."""
+Examples are a learner that was never promoted, a leftover --force-new-cluster, and an outdated URL
+in the member list. Such states are normal while a change is under way. So only `kvctl doctor`
+reports them: the console raises no alerts, and the operator ignores them."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ def check_learners(health: Health) -> Iterator[Finding]:
                 "Learner not promoted",
                 f"{member.label} has caught up, but is still a learner and doesn't vote.",
                 "Promote it, so that it can stand in for a member that fails. If `keydeck join` "
-                "was interrupted, repeat that instead.",
+                "was interrupted, run that command again instead.",
                 f"kvctl member promote {member.hex_id}",
                 member.id,
             )
@@ -45,7 +46,7 @@ def check_flags(member: Member, metrics: Metrics, member_count: int) -> Iterator
             Severity.WARN,
             "Forgotten --force-new-cluster",
             f"{member.label} runs with --force-new-cluster. If it restarts while the other members "
-            "are down, it removes them.",
+            "are down, it removes them from the cluster.",
             "Restart it without this flag.",
             member_id=member.id,
         )
@@ -109,7 +110,7 @@ def _wrong_peer_url(member: Member, problem: str) -> Finding:
         "Wrong peer URL",
         f"{member.label} has the peer URL {', '.join(member.peer_urls)}, but {problem}.",
         "Check its --listen-peer-urls and --initial-advertise-peer-urls. Flags don't change the "
-        f"member list; `kvctl member update {member.hex_id} --peer-urls URL` does.",
+        f"member list. To change it, run `kvctl member update {member.hex_id} --peer-urls URL`.",
         member_id=member.id,
     )
 
@@ -122,7 +123,7 @@ def _have_common_url(first: Sequence[str], second: Sequence[str]) -> bool:
 
 
 def _is_remote(url: str) -> bool:
-    """Whether `url` leads to the same machine from everywhere. 0.0.0.0 doesn't."""
+    """Whether `url` names a host that other machines can address, unlike localhost or 0.0.0.0."""
     return is_on_network(url) and urlsplit(url).hostname not in LOCAL_HOSTS
 
 

@@ -1,9 +1,11 @@
-"""Reads the changes in a key range newest first, and pairs the keys of two revisions for
-comparison.
+"""Helps to show what has changed in a key range.
 
-A watch can only replay forwards. So the history is divided into windows of revisions, and the
-newest window is read first. The windows grow quickly, because a rarely written range in a busy
-cluster has few events in many revisions."""
+`replay_backwards` lists the changes newest first, although a watch can only replay forwards. It
+divides the history into ranges of revisions ("windows"), such as 901 to 1000, and replays the
+newest window first. If a window has few events, the next window is much larger, so that a rarely
+written range in a busy cluster is searched quickly.
+
+`paired` matches the keys of two listings, so that two revisions can be compared."""
 
 from __future__ import annotations
 
@@ -13,6 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 FIRST_WINDOW_REVISIONS = 100
 GROWTH_MAX = 16
+"""The largest factor by which a window grows. A window that is too large shrinks by this factor."""
 LARGE_WINDOW_REVISIONS = 100_000
 """Reading a window of this size takes seconds, so from here on the size at most doubles."""
 WINDOW_EVENTS = 5000
@@ -31,8 +34,9 @@ Version = TypeVar("Version", bound=_HasKey)
 
 @dataclass(frozen=True, slots=True)
 class Window(Generic[Entry]):
-    """All entries from revision `start` up to the previous window, newest first. `next_size` is
-    the number of revisions to read next."""
+    """The result of reading a range of revisions that begins at `start`. `entries` were built from
+    its events, and are ordered newest first. `next_size` is the number of revisions to read
+    next."""
 
     start: int
     entries: list[Entry]
@@ -59,11 +63,11 @@ def replay_backwards(
     `replay(start, until)` yields a window's events, oldest first. If it raises `WindowTooLarge`, a
     smaller window is tried. If even the smallest window is too large, the search ends early.
 
-    `collect(start, events)` returns the window's start and entries. It may drop the oldest entries,
-    and then returns a later start."""
+    `collect(start, events)` turns the events into entries, and returns `(start, entries)`. If it
+    drops the oldest entries, it must return a later start, so that the next window covers them."""
     count = 0
 
-    def counted(events: Iterable[Event]) -> Iterator[Event]:
+    def limit_events(events: Iterable[Event]) -> Iterator[Event]:
         nonlocal count
         count = 0
         for event in events:
@@ -76,7 +80,7 @@ def replay_backwards(
         size = min(max(size, FIRST_WINDOW_REVISIONS), last - first + 1)
         start = last - size + 1
         try:
-            start, entries = collect(start, counted(replay(start, last)))
+            start, entries = collect(start, limit_events(replay(start, last)))
         except WindowTooLarge:
             if size <= FIRST_WINDOW_REVISIONS:
                 return

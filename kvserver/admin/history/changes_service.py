@@ -1,7 +1,8 @@
 """Reads when and by whom revisions were written, and finds the revision at a time.
 
 The records come from the Changes service, which etcd lacks. Only the member that received a write
-has its time and the client's address, so all members should be asked."""
+has its time and the client's address, so all members should be asked. The record of one revision is
+called an "author": it has the user, the client's address, the kind of request and the time."""
 
 from __future__ import annotations
 
@@ -20,25 +21,26 @@ SAMPLES = 500
 """Into how many parts one step of a search divides a range of revisions."""
 
 
-class Around(NamedTuple):
+class AdjacentChanges(NamedTuple):
     """The last recorded change before a given time, and the first recorded change from that time
     on. Each is None if there is no such record."""
 
     before: changes_pb2.Author | None
     unknown: range
-    """The revisions between the two, for which no time was found."""
+    """The revisions between `before` and `after`, for which no time was found."""
     after: changes_pb2.Author | None
 
     @property
     def revision(self) -> int:
-        """The newest revision known to be from before that time; 0 if the records begin later."""
+        """The newest revision known to be older than the requested time; 0 if the records don't
+        reach back that far."""
         if self.before:
             return self.before.revision
         return 0 if self.unknown else EMPTY_REVISION
 
     @property
     def latest(self) -> int:
-        """The highest revision that may have been current at that time."""
+        """The highest revision that may have been current at the requested time."""
         return self.unknown.stop - 1
 
 
@@ -62,8 +64,9 @@ def read_authors(ask: AskMembers, revisions: Iterable[int]) -> dict[int, changes
     raise by_code.get(Code.PERMISSION_DENIED) or by_code.get(Code.UNIMPLEMENTED) or failures[0]
 
 
-def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> Around:
-    """Find the revision that was current at a Unix time. Raises like `read_authors`."""
+def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> AdjacentChanges:
+    """Find the revision that was current at a Unix time. `newest` is the cluster's current
+    revision. Raises `CallFailed` if no member returns its records."""
     changes = range(EMPTY_REVISION + 1, newest + 1)
     return changes_around(wall_seconds, changes, partial(read_authors, ask))
 
@@ -72,7 +75,7 @@ def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, 
     """Merge the members' records by revision, preferring records with an address and a time."""
     authors = [author for response in responses for author in response.authors]
     for author in authors:
-        # The leader revokes expired leases as root, without a client.
+        # The leader revokes expired leases as root. No user asked for that, so show none.
         if (author.request, author.user, author.address) == ("LeaseRevoke", "root", ""):
             author.user = ""
     authors.sort(key=lambda author: (bool(author.address), bool(author.time)))
@@ -83,7 +86,7 @@ def changes_around(
     wall_seconds: float,
     revisions: range,
     read: Callable[[Iterable[int]], Mapping[int, changes_pb2.Author]],
-) -> Around:
+) -> AdjacentChanges:
     """Find the last of `revisions` that was recorded before a Unix time, and the next recorded one.
     `read` returns records by revision. Their times are whole seconds of the members' clocks."""
     before = after = None
@@ -99,7 +102,7 @@ def changes_around(
                 break
             after = author
             revisions = range(revisions.start, author.revision)
-    return Around(before, revisions, after)
+    return AdjacentChanges(before, revisions, after)
 
 
 def _samples(revisions: range) -> set[int]:

@@ -1,5 +1,7 @@
-"""Reads the changes of one key. Range is used where possible, because a replay delays etcd's
-writes (replay_limit.py). Reading raises `CallFailed`."""
+"""Reads the changes of one key. Reading raises `CallFailed` if a call fails.
+
+A watch from a past revision (a "replay") would return all changes, but it delays etcd's writes
+(see replay_limit.py). So old versions are read with Range, and only deletions need a replay."""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ class KeyHistory:
     have no `prev_kv`.
 
     A Range at a version's `mod_revision - 1` returns the previous version. That finds all versions
-    back to the key's creation. The oldest may be from before `compacted`, the compact revision.
+    back to the key's creation. The oldest version found may have been written before `compacted`,
+    the compact revision.
 
     Finding a deletion needs a replay, which may take up to `seconds`. `replay_from` is called with
     the replay's last revision, and returns the oldest revision at which the replay may start."""
@@ -34,7 +37,7 @@ class KeyHistory:
         self._client = client
         self._key = key
         self._seconds = seconds
-        self._oldest = max(compacted, 2)
+        self._oldest = max(compacted, 2)  # a cluster's first change has revision 2
         self._replay_from = replay_from
         self._replay_start = 0
         self._compacted = compacted

@@ -6,13 +6,16 @@ these:
 - an event at the last requested revision;
 - a response to a progress request (spec/watch.md W11, W12).
 
-etcd before 3.4.25 and 3.5.8 answers progress requests too early. So, whatever the version, the
-replay first opens two helper watches ("sentinels") at the newest revision, one after the
-other. A member serves lagging watches in passes (spec/watch.md V5), so the second sentinel's event
-proves that a whole pass has run. Only then does a progress response count.
+etcd before 3.4.25 and 3.5.8 may answer a progress request before it has sent the past events. So,
+on every version, the replay delays its progress requests. It relies on the fact that a member
+serves lagging watches in repeated rounds, called "passes" (spec/watch.md V5):
 
-Sentinels need permission to watch all keys. Without it, three consecutive progress responses count
-as proof."""
+1. Open a helper watch (a "sentinel") on all keys at the newest revision, and wait for its event.
+2. Do the same again. The second event proves that a whole pass has run since the replay began.
+3. Only then send progress requests.
+
+A user who may not watch all keys can't open sentinels. The replay then waits for three consecutive
+progress responses instead."""
 
 from __future__ import annotations
 
@@ -41,10 +44,15 @@ PROGRESS_RESPONSES_WITHOUT_SENTINEL = 3
 class Replay:
     """Reads the past events of a key range up to the revision `until`.
 
-    Iterate over `batches` to get the events. Afterwards, `last_revision` is the last revision read,
-    and `is_complete` says whether `until` was reached. `compact_revision` is nonzero if a
-    compaction removed requested events. With `stops_at_compaction`, the replay ends there instead
-    of skipping them."""
+    Reading begins at the revision `start`, and stops after `seconds`. With `has_prev`, the events
+    include `prev_kv`. If `start` has been compacted, the replay skips the compacted revisions, or
+    ends at once if `stops_at_compaction` is set.
+
+    Iterate over `batches` to get the events. Afterwards:
+
+    - `last_revision` is the last revision read;
+    - `is_complete` says whether `until` was reached;
+    - `compact_revision` is nonzero if `start` had been compacted."""
 
     def __init__(
         self,
@@ -124,7 +132,7 @@ class Replay:
                     self._create(watchers)
             elif response.events and response.watch_id == watchers.main_id:
                 watchers.on_main_events(response)
-                yield self._take(response)
+                yield self._accept_events(response)
                 if self.last_revision >= self._until:
                     self._mark_complete()
             elif watchers.track_progress(response):
@@ -142,7 +150,7 @@ class Replay:
             )
         )
 
-    def _take(self, response: rpc_pb2.WatchResponse) -> list[Any]:
+    def _accept_events(self, response: rpc_pb2.WatchResponse) -> list[Any]:
         self._has_events = True
         newest = response.events[-1].kv.mod_revision
         # In a fragmented response, the newest revision may continue in the next fragment.
@@ -157,8 +165,8 @@ class Replay:
 
 
 def compact_revision(client: Client, key: bytes, newest: int, seconds: float) -> int:
-    """Return the revision of the last compaction, or 0. `key` must be readable. Raises
-    `CallFailed`."""
+    """Return the revision of the last compaction, or 0. `key` is any key that the user may read,
+    and `newest` is the current revision. Raises `CallFailed` if a call fails."""
     try:
         client.range(key, revision=1, count_only=True)
     except Compacted:
@@ -226,6 +234,7 @@ class _Watchers:
         needed. Return true once the main watch is known to have delivered all past events."""
         if response.watch_id == self._sentinel_id and response.events and not response.fragment:
             self._stream.cancel(self._sentinel_id)
+            # After a full batch, the main watch may have more events, so count the passes again.
             is_full = self._revisions_in_pass >= BATCH_REVISIONS
             self._passes = 0 if is_full else self._passes + 1
             self._revisions_in_pass = 0

@@ -4,9 +4,10 @@ To serve a watch from a past revision, etcd reads all later revisions of all key
 meanwhile, about a second for 400,000 versions. So only recent revisions are replayed, unless the
 user asks for more. Keydeck needs no such limit, because it reads old revisions in small batches.
 
-etcd doesn't report the size of a revision, so this module measures it in steps. Each step watches
-all keys from an earlier revision. The last step may itself read too much. To make that rare,
-measured sizes are cached, and steps are short in a large database."""
+"Recent" is limited both in revisions and in bytes. etcd doesn't report the size of a revision, so
+this module measures it, going backwards in steps. Each step watches all keys from a slightly older
+revision, and adds up the sizes of the events. A step that reaches very large revisions delays
+writes too. To make that rare, measured sizes are cached, and steps are short in large databases."""
 
 from __future__ import annotations
 
@@ -61,10 +62,11 @@ class ReplayLimit:
 
     def recent_start(self, client: Client, newest: int, compacted: int, until: int = 0) -> int:
         """Return the oldest revision from which a replay doesn't delay writes, or 1 if the whole
-        history can be replayed. Raises `CallFailed`.
+        history can be replayed. Raises `CallFailed` if a call fails.
 
-        `compacted` is the compact revision. `until` is the last revision that the caller wants. If
-        even `until` is too old, nothing is measured, and the result is some revision after it."""
+        `newest` is the current revision, and `compacted` the compact revision. `until`, unless it
+        is 0, is the last revision that the caller wants. If even that revision is too old to
+        replay, nothing is measured, and the result is greater than `until`."""
         if not replay_delays_writes(client):
             return 1
         oldest = max(compacted, 1) + 1
@@ -118,8 +120,10 @@ def _database_bytes(client: Client) -> float:
 
 
 def _after_large_changes(client: Client, start: int, newest: int) -> int:
-    """Move `start` past imports and large deletions. One revision can delete a million keys, so
-    these are found by counting keys, without a watch."""
+    """Return `start`, or a later revision if very many keys were added or deleted since then.
+
+    This compares key counts instead of using a watch, because a single revision can delete a
+    million keys."""
 
     def keys_at(revision: int) -> int:
         return client.range(FROM_NUL, FROM_NUL, revision=revision, count_only=True).count

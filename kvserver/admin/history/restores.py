@@ -8,10 +8,11 @@ from __future__ import annotations
 from kvserver.limits import REVISIONS_PER_SECOND
 
 BUMP_REVISIONS_MIN = 500_000_000
-"""Only a restore raises the revision by this much. etcd's guide recommends adding a billion."""
+"""If the revision grows by this much between two observations, a restore is assumed. etcd's guide
+recommends adding a billion to the revision when restoring."""
 WRITES_PER_SECOND_MAX = REVISIONS_PER_SECOND // 2
-"""Only a restore raises the revision faster. This limit detects a restore that closely follows
-another restore, and so adds few revisions."""
+"""If the revision grows at least this fast, a restore is assumed. This rule detects a second
+restore soon after the first, which adds fewer revisions than BUMP_REVISIONS_MIN."""
 
 
 def was_restored(
@@ -19,9 +20,13 @@ def was_restored(
 ) -> bool:
     """Whether a change of the revision must come from a restore, because writes can't explain it.
 
-    `revisions` is the change, which may be negative. `entries` is an upper bound for the growth of
-    the Raft index in the same period, and `seconds` is the period's length. False only means that
-    there is no evidence of a restore."""
+    The arguments compare two observations of a cluster:
+
+    - `revisions`: how much the revision has grown; negative if it has decreased;
+    - `entries`: an upper bound for the growth of the Raft index, if known;
+    - `seconds`: the time between the observations; used only without `entries`.
+
+    False only means that there is no evidence of a restore."""
     if revisions < 0:
         return True
     if entries is not None:

@@ -1,7 +1,8 @@
-"""Codecs that convert field values between protobuf and JSON.
+"""Converts the values of Kubernetes fields between protobuf and JSON.
 
-Most types are messages described by the table (`messages.py`). This module has the scalars and the
-messages with a custom JSON form in Go, under the names that the table uses for them.
+A codec converts one type: `read` from protobuf to JSON, and `write` back. Ordinary structs are
+handled by `messages.py`. This module has the codecs for scalars, and for types with a special JSON
+form, such as a quantity ("500m"). `CODECS` lists them by their type names in `table.txt`.
 """
 
 from __future__ import annotations
@@ -142,7 +143,8 @@ def _write_quantity(value: Json) -> bytes:
 
 
 def _read_int_or_string(data: bytes) -> int | str:
-    """Read an `IntOrString` message, which has a type (0 or 1), a number and a string."""
+    """Read an `IntOrString` message, in which field 1 says where the value is: 0 means the number
+    in field 2, and 1 means the string in field 3."""
     fields = last_values(data)
     kind = fields.get(1, 0)
     number = fields.get(2, 0)

@@ -1,7 +1,12 @@
 """Converts the fields of Kubernetes' Go structs between protobuf and JSON, following Go's rules.
 
-With `omitempty`, JSON omits a field that is nil or a zero scalar, but never a struct. Protobuf
-contains every field that isn't nil, even if it is zero."""
+There is one class for each kind of Go field, because Go omits empty values differently for each:
+
+- With the tag `omitempty`, JSON omits a field that is nil or a zero scalar, but never a struct.
+- Protobuf contains every field that isn't nil, even if it is zero.
+
+`read` converts protobuf to JSON, and `write` converts JSON to protobuf. Both raise ObjectError for
+an invalid value."""
 
 from __future__ import annotations
 
@@ -29,7 +34,9 @@ class Field:
     number: int
     codec: Codec
     omits_empty: bool
+    """Whether the Go field has the JSON option `omitempty`."""
     omits_zero: bool
+    """Whether the Go field has the JSON option `omitzero`."""
 
     @property
     def wire_types(self) -> tuple[int, ...]:

@@ -1,8 +1,11 @@
-"""Writes `table.txt`: `python -m kvserver.admin.kubernetes_objects.generate`.
+"""Generates `table.txt`, which describes Kubernetes' built-in types and resources.
 
-Needs Go, which fetches the definitions of RELEASE as modules. The structs are read by reflection
-(`table.go`), the names of resources from the discovery documents that each release contains. To
-support a newer release, change RELEASE and run this.
+To support a newer Kubernetes release, change RELEASE and run:
+
+    python -m kvserver.admin.kubernetes_objects.generate
+
+This needs Go, which downloads the release's sources. `table.go` reads the structs by reflection.
+The names of the resources come from the release's API discovery documents.
 """
 
 from __future__ import annotations

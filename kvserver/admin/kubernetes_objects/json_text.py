@@ -1,4 +1,7 @@
-"""JSON as Go writes it, which is what an apiserver stores and `kubectl get -o json` prints."""
+"""Parses JSON, and formats it as Go does.
+
+Go escapes strings and writes floats differently from Python's `json`. Following Go gives the same
+text that an apiserver stores and that `kubectl get -o json` prints."""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ class Embedded(dict[str, Json]):
 
 
 def parse(text: str) -> Json:
-    """Parse any JSON value. An object is returned as an `Embedded`. Raises ObjectError."""
+    """Parse any JSON value. An object is returned as an `Embedded`, which keeps its source text.
+    Raises ObjectError if the text is invalid or nested too deeply."""
     try:
         value = json.loads(text, parse_constant=_reject_non_finite)
     except json.JSONDecodeError as error:
@@ -60,7 +64,7 @@ def compact(value: Json) -> str:
 @limited_nesting()
 def pretty(value: Json) -> str:
     """Format JSON like `kubectl get -o json`: sorted by name and indented by four spaces. Raises
-    ObjectError."""
+    ObjectError for NaN, infinity, or a value that is nested too deeply."""
     return "".join(_pieces(value, "\n", KUBECTL_INDENT, is_sorted=True)) + "\n"
 
 

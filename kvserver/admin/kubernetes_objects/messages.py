@@ -1,4 +1,9 @@
-"""Converts the Go structs described in `table.txt` between protobuf and JSON."""
+"""Converts Kubernetes' Go structs, such as a PodSpec, between protobuf and JSON.
+
+`table.txt` lists the fields of each struct. Two kinds of field need special handling:
+
+- An embedded struct is a nested message in protobuf, but JSON shows its fields in the outer object.
+- A field that the table doesn't list is kept under a name such as `field30` (see unknown.py)."""
 
 from __future__ import annotations
 
@@ -48,7 +53,8 @@ class Message:
         return by_name
 
     def read(self, data: Value) -> dict[str, Json]:
-        """Convert a protobuf message to a JSON object. Raises ObjectError."""
+        """Convert a protobuf message to a JSON object. Raises ObjectError if `data` is
+        malformed."""
         assert isinstance(data, bytes)
         fields = self.fields
         known: dict[int, list[Value]] = {}
@@ -81,7 +87,8 @@ class Message:
         return content
 
     def write(self, content: Json) -> bytes:
-        """Convert a JSON object to a protobuf message. Raises ObjectError."""
+        """Convert a JSON object to a protobuf message. Raises ObjectError for an unknown field name
+        or an invalid value."""
         if not isinstance(content, dict | None):
             raise ObjectError(f"expected an object, not {abbreviated(content)}")
         embedded: dict[int, dict[str, Json]] = {}

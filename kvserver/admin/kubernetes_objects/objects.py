@@ -1,8 +1,11 @@
 """Decodes and encodes the Kubernetes objects that an apiserver stores in etcd. Built-in kinds are
 stored as protobuf, all others as JSON.
 
-The protobuf form is four magic bytes and the message `runtime.Unknown`: its field 1 has the version
-and the kind, field 2 the object, and fields 3 and 4 are empty.
+The protobuf form is the four bytes MAGIC, followed by an envelope, the message `runtime.Unknown`:
+
+- field 1 has the API version and the kind;
+- field 2 has the object;
+- fields 3 and 4 are empty.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ def embedded(data: bytes) -> bytes:
 
 
 def type_of(value: bytes) -> tuple[str, str]:
-    """Return an object's API version and kind without decoding all of it. Raises ObjectError."""
+    """Return an object's API version and kind. Of a protobuf object, only the header is decoded.
+    Raises ObjectError if the value is encrypted or isn't an object."""
     if value.startswith(MAGIC):
         start, end = read_extent(value, len(MAGIC))
         return _read_type(value[start:end])
@@ -47,7 +51,8 @@ def type_of(value: bytes) -> tuple[str, str]:
 
 @limited_nesting()
 def decode(value: bytes) -> dict[str, Json]:
-    """Decode a stored value to the form that `kubectl get -o json` shows. Raises ObjectError."""
+    """Decode a stored value to the form that `kubectl get -o json` shows. Raises ObjectError if the
+    value is encrypted, is malformed or isn't an object."""
     if value.startswith(MAGIC):
         return _read_protobuf(value[len(MAGIC) :])
     if value.startswith(ENCRYPTED):
@@ -66,7 +71,8 @@ def decode(value: bytes) -> dict[str, Json]:
 
 @limited_nesting()
 def encode(content: Mapping[str, Json]) -> bytes:
-    """Encode an object as an apiserver would store it. Raises ObjectError."""
+    """Encode an object as an apiserver would store it. Raises ObjectError if `apiVersion` or `kind`
+    is missing, or a field is invalid."""
     version = content.get("apiVersion")
     kind = content.get("kind")
     if not (isinstance(version, str) and isinstance(kind, str) and version and kind):

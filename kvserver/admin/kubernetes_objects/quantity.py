@@ -1,7 +1,7 @@
-"""Quantities such as `500m`, `1536Mi` and `12e6`, in the canonical form in which they are stored.
+"""Parses Kubernetes quantities, such as `500m`, `1536Mi` and `12e6`.
 
-The canonical form is a whole number with the largest possible suffix. Amounts below a
-billionth are rounded up to one billionth.
+An apiserver stores a quantity in its canonical form: a whole number with the largest possible
+suffix. For example, `1.5Gi` becomes `1536Mi`. Amounts below a billionth are rounded up to `1n`.
 https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/
 """
 
@@ -14,12 +14,15 @@ from typing import Final
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 
 FORM: Final = re.compile(
-    r"([+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+))(?:([KMGTPE]i)|([numkMGTPE]?)|[eE]([+-]?[0-9]{1,4}))"
+    r"(?P<digits>[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+))"
+    r"(?:(?P<binary>[KMGTPE]i)|(?P<suffix>[numkMGTPE]?)|[eE](?P<exponent>[+-]?[0-9]{1,4}))"
 )
 BINARY: Final = {"": 0, "Ki": 1, "Mi": 2, "Gi": 3, "Ti": 4, "Pi": 5, "Ei": 6}
+"""Maps each binary suffix to its power of 1024."""
 DECIMAL: Final = {
     "n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18
 }  # fmt: skip
+"""Maps each decimal suffix to its power of 10."""
 BINARY_MAX: Final = Decimal(2**63 - 1)
 LEAST: Final = Decimal("1e-9")
 DIGITS_MAX: Final = 4000
@@ -30,7 +33,7 @@ _TOO_LONG: Final = f"a quantity must have at most {DIGITS_MAX} digits"
 
 def canonical(text: str) -> str:
     """Convert a Kubernetes quantity to the form that an apiserver stores: `0.5` becomes `500m`.
-    Raises ObjectError."""
+    Raises ObjectError if the text isn't a valid quantity."""
     amount, binary, exponent = _parsed(text)
     amount = amount.quantize(LEAST, context=EXACT)
     if not amount:
@@ -47,7 +50,7 @@ def canonical(text: str) -> str:
 
 def to_integer(text: str) -> int:
     """Convert a Kubernetes quantity such as `4Gi` to an integer, dropping any fraction. Raises
-    ObjectError."""
+    ObjectError if the text isn't a valid quantity."""
     amount, _, _ = _parsed(text)
     return int(amount)
 

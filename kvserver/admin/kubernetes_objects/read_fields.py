@@ -13,6 +13,7 @@ INVALID_NUMBER = "a number is cut off or has more than 64 bits"
 
 
 def read_fields(data: bytes) -> list[WireField]:
+    """Return (number, wire type, value) for each field. Raises `ObjectError` for malformed data."""
     try:
         return parse_fields(data)
     except DecodeError:
@@ -25,7 +26,8 @@ def last_values(data: bytes) -> dict[int, Value]:
 
 
 def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Value]]:
-    """Return (number, value) for the fields of a small message, and check their wire types."""
+    """Return (number, value) for the fields of a message. `wire_types` maps field numbers to their
+    expected wire types. Raises `ObjectError` if a type differs, or the message is malformed."""
     fields = read_fields(data)
     for number, wire_type, _ in fields:
         expected = wire_types.get(number, wire_type)
@@ -35,6 +37,7 @@ def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Va
 
 
 def read_packed(data: bytes) -> list[int]:
+    """Return the numbers in a packed repeated field. Raises `ObjectError` for malformed data."""
     try:
         return parse_packed(data)
     except DecodeError:
@@ -42,6 +45,8 @@ def read_packed(data: bytes) -> list[int]:
 
 
 def read_extent(data: bytes, at: int) -> tuple[int, int]:
+    """Return the start and end offsets of the content of the length-delimited field at `at`. Raises
+    `ObjectError` if the field's length is malformed."""
     try:
         return field_extent(data, at)
     except DecodeError:

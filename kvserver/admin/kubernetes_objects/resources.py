@@ -16,10 +16,10 @@ DEFINITIONS: Final = "apiextensions.k8s.io/customresourcedefinitions"
 
 
 def find_resource(word: str, definitions: Callable[[], Iterable[Mapping[str, Json]]]) -> Resource:
-    """The resource that `word` names: `pods`, `pod`, `po`, `Pod`, `deployments.apps`.
+    """Return the resource that `word` names, such as `pods`, `pod`, `po` or `deployments.apps`.
 
     `definitions` reads the CustomResourceDefinitions of the cluster, which are needed only if no
-    built-in resource has the name. Raises ObjectError.
+    built-in resource has the name. Raises ObjectError if no resource has the name.
     """
     name, _, group = word.lower().partition(".")
     for resource in _all_resources(definitions):

@@ -1,7 +1,8 @@
-"""Codecs for the three union types in CustomResourceDefinitions: a JSON schema or another value.
+"""Converts the fields of a CustomResourceDefinition that hold either a schema or something else.
 
-In protobuf each is a message with both alternatives; JSON shows the one that is set. The codecs
-raise ObjectError for invalid values.
+For example, `additionalProperties` is a JSON schema or a boolean, and `items` is a schema or a list
+of schemas. Protobuf stores such a value as a message with a field for each alternative. JSON shows
+only the alternative that is set. `read` and `write` raise ObjectError for an invalid value.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class SchemaOrList:
 
     schema: Message
     has_names: bool
+    """Whether the list holds names instead of schemas."""
     wire_type: int = BYTES
 
     def read(self, data: Value) -> Json:

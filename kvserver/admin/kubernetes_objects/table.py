@@ -1,4 +1,6 @@
-"""The types of all built-in kinds and the names of their resources, from `table.txt`.
+"""Reads `table.txt`, which describes Kubernetes' built-in types and resources.
+
+Stored protobuf has only field numbers. The table supplies the names and types needed to decode it.
 
 `python -m kvserver.admin.kubernetes_objects.generate` writes the file from the definitions of one
 Kubernetes release. Each line is one of these:
@@ -8,12 +10,17 @@ Kubernetes release. Each line is one of these:
     resource core services Service namespaced services/specs svc
     type core.v1.Secret TypeMeta metadata:1:meta.v1.ObjectMeta? immutable:5:*bool? data:2:{}bytes? …
 
-After the scope of a resource come its folder below `/registry` and its short names.
+A `resource` line has the API group, the plural name, the kind, the scope, the key path below
+`/registry`, and any short names.
 
-A field is `name:number:type`, in Go's order; without a name it is an embedded struct. The type
-begins with `*` for a pointer, `[]` for a list and `{}` for a map. Then comes a name of `codecs.py`
-or a struct, of the same package unless it names another one. `?` stands for `omitempty`, `!` for
-`omitzero`. `TypeMeta` makes a struct an object.
+A `type` line lists the fields of a Go struct in order, each as `name:number:type`:
+
+- A field without a name is an embedded struct.
+- The type is a name in `codecs.CODECS`, or a struct. A struct's package is given only if it differs
+  from the line's package.
+- Before the type, `*` means a pointer, `[]` a list and `{}` a map.
+- After the type, `?` means `omitempty`, and `!` means `omitzero`.
+- The word `TypeMeta` marks a whole object, which has a kind and an API version.
 
 Reading the file takes a millisecond; the fields of a struct are parsed when it is first used.
 """
@@ -34,7 +41,10 @@ from kvserver.admin.kubernetes_objects.messages import Message
 from kvserver.admin.kubernetes_objects.schemas import SchemaOrBool, SchemaOrList
 
 FILE_NAME: Final = "table.txt"
-FIELD: Final = re.compile(r"([^\s:]*):(\d+):(\*|\[\]|\{\})?([\w.|]+)(\??)(!?)")
+FIELD: Final = re.compile(
+    r"(?P<name>[^\s:]*):(?P<number>\d+):(?P<shape>\*|\[\]|\{\})?(?P<type>[\w.|]+)"
+    r"(?P<omits_empty>\??)(?P<omits_zero>!?)"
+)
 SHAPES: Final[dict[str, type[Field]]] = {"*": Pointer, "[]": List, "{}": Map}
 OBJECT: Final = "TypeMeta "
 UNKNOWN_KIND: Final = OBJECT + "metadata:1:meta.v1.ObjectMeta?"

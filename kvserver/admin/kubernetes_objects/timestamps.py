@@ -1,4 +1,6 @@
-"""`metav1.Time` and `MicroTime`: RFC 3339 text in JSON, seconds and nanoseconds in protobuf."""
+"""Converts Kubernetes' timestamps, `metav1.Time` and `MicroTime`, between protobuf and JSON.
+
+JSON has RFC 3339 text. Protobuf has the Unix seconds in field 1, and the nanoseconds in field 2."""
 
 from __future__ import annotations
 
@@ -17,13 +19,15 @@ ZERO_SECONDS: Final = int((datetime.min - EPOCH).total_seconds())
 
 
 def read_time(data: bytes) -> str | None:
-    """Decode a time to text with whole seconds. Raises ObjectError."""
+    """Decode a time to text with whole seconds, or to None if it is unset. Raises ObjectError if
+    the time is malformed or out of range."""
     moment, _ = _read(data)
     return None if moment is None else f"{moment.isoformat()}Z"
 
 
 def read_microtime(data: bytes) -> str | None:
-    """Decode a time to text with microseconds. Raises ObjectError."""
+    """Decode a time to text with microseconds, or to None if it is unset. Raises ObjectError if
+    the time is malformed or out of range."""
     moment, nanoseconds = _read(data)
     if moment is None:
         return None

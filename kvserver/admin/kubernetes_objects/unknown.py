@@ -1,13 +1,16 @@
-"""Protobuf fields missing from `table.txt`: those of newer releases and of unknown kinds.
+"""Converts protobuf fields that `table.txt` doesn't describe, so that an edit doesn't lose them.
 
-Such a field is shown as `field<number>`, in a form that is a guess about its type but can always
-be written back: a number, a text, an object with fields of the same kind, or one of
+Such fields come from newer Kubernetes releases and from unknown kinds. JSON names them by their
+number, such as `field30`. Their type is guessed, but each form can be written back unchanged:
 
-    {"base64": "…"}    bytes that are neither text nor a message
-    {"fixed32": 1}, {"fixed64": 1}
+    5, "text"                         an integer or a string
+    {"field1": …}                     a nested message
+    {"base64": "…"}                   bytes that are neither text nor a message
+    {"fixed32": 1}, {"fixed64": 1}    a fixed-width number
+    [1, 2]                            a field that occurs several times
 
-Several values of one field are a list. A field of a struct that JSON shows inline, such as the
-source of a volume, is `field<number of the struct>.<number>`.
+JSON shows the fields of an embedded struct in the outer object, so their names have two numbers:
+`field2.30` is field 30 of the struct that is embedded as field 2.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ def _read_bytes(value: bytes, depth: int) -> Json:
     except UnicodeDecodeError:
         text = None
     is_text = text is not None and not CONTROL.search(text)
-    if is_text and not value.startswith(b"\n"):  # a message often begins with its field 1: 0x0a
+    if is_text and not value.startswith(b"\n"):  # "\n" may be the tag of a message's field 1
         return text
     try:
         message = read_unknown(read_fields(value), depth + 1) if depth < DEPTH_MAX else {}

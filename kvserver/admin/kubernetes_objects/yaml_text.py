@@ -1,4 +1,7 @@
-"""YAML as `kubectl get -o yaml` prints it and `kubectl apply -f` reads it."""
+"""Writes YAML like `kubectl get -o yaml`, and reads it like `kubectl apply -f`.
+
+PyYAML and kubectl disagree about some unquoted values. For example, `y` is a string for PyYAML, but
+a boolean for kubectl. So this module adjusts PyYAML's writer and reader."""
 
 from __future__ import annotations
 
@@ -78,8 +81,10 @@ def to_yaml(value: Json) -> str:
 
 @limited_nesting()
 def from_yaml(text: str) -> Json:
-    """Parse YAML or JSON into a JSON value. Raises ObjectError."""
-    with suppress(ObjectError):  # PyYAML misreads JSON's tabs, surrogate pairs and U+0085
+    """Parse YAML or JSON into a JSON value. Raises ObjectError if the text is invalid or too large,
+    or has a value that JSON can't express."""
+    # Try JSON first, because PyYAML misreads JSON's tabs, surrogate pairs and U+0085.
+    with suppress(ObjectError):
         return _as_json(parse(text), iter(range(VALUES_MAX)))
     try:
         value = yaml.load(text, _Loader)

@@ -1,4 +1,7 @@
-"""The masked summary of a change to a stored value, which the console and kvctl both show."""
+"""Summarizes a change to a stored value, for the history in the console and in kvctl.
+
+The summary lists the fields or words that differ. Binary formats are decoded first, and secrets
+such as passwords are replaced with dots ("masked")."""
 
 from __future__ import annotations
 
@@ -22,8 +25,10 @@ MaskPair = Callable[[bytes, bytes], tuple[bytes, bytes]]
 
 @dataclass(frozen=True, slots=True)
 class ChangeSummary:
-    """The changed fields or words. There are none if the values are equal, if one is empty or
-    binary, or if only their formatting differs (`is_formatting`)."""
+    """The fields or words that differ between two values.
+
+    `differences` is empty if the values are equal, if either value is empty or binary, or if only
+    their formatting differs. In the last case, `is_formatting` is true."""
 
     differences: tuple[Difference, ...] = ()
     is_formatting: bool = False
@@ -47,7 +52,10 @@ def summarize(before: bytes, after: bytes, mask: MaskPair = masked_pair) -> Chan
 
 
 def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
-    """Decode gzip and MessagePack, unless that would hide a difference or expose a secret."""
+    """Decode two values if both are gzip or MessagePack.
+
+    They stay encoded if either is a `SecretValue`, or if the decoded values would be too large or
+    equal. Equal results would hide that the stored bytes differ."""
     if isinstance(before, SecretValue) or isinstance(after, SecretValue):
         return before, after
     for unpack in (from_gzip, message_pack.to_json):
@@ -62,7 +70,7 @@ def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
 
 def readable_object(value: bytes) -> dict[str, Any]:
     """Decode a Kubernetes object, and move the text values of a Secret to `stringData`. Raises
-    ObjectError."""
+    `ObjectError` if the value can't be decoded."""
     content = decode(value)
     if content.get("kind") == "Secret":
         for name, encoded in list((content.get("data") or {}).items()):
@@ -77,7 +85,7 @@ def _changed_sections(before: bytes, after: bytes) -> tuple[bytes, bytes]:
     """Reduce two Kubernetes objects to JSON with the sections that differ, such as `status`.
     Secrets and other values are returned unchanged.
 
-    A page of history compares thousands of objects, and whole ones would take too long."""
+    This saves time, because one page of history can compare thousands of objects."""
     if any(
         isinstance(value, SecretValue) or not value.startswith(MAGIC) for value in (before, after)
     ):

@@ -14,8 +14,8 @@ BASE64_BYTES_MIN = 8
 
 
 def from_gzip(value: bytes) -> bytes | None:
-    """Decompress a value, or return None if it isn't gzip. A result of more than
-    INFLATED_BYTES_MAX is only the beginning of the content."""
+    """Decompress a value, or return None if it isn't gzip. Content longer than INFLATED_BYTES_MAX
+    is cut off one byte after that limit, so the caller can tell that it is incomplete."""
     if not value.startswith(GZIP_MAGIC):
         return None
     try:

@@ -1,9 +1,13 @@
 """Reads and writes the NDJSON and YAML files that the console and `kvctl` use to export keys.
 
+A file has one entry for each key. In NDJSON, an entry is a line such as {"key": "a", "value": "1"}.
 Bytes that aren't UTF-8 are written in base64, as `key_base64` and `value_base64`. Lease IDs are
-written in hexadecimal. They are valid only in the original cluster; see `Leased` in
-batches.py. An import also reads the output of `etcdctl get -w json`, and a JSON object that maps
-keys to values."""
+written in hexadecimal, and are valid only in the original cluster (see `batches.Leased`).
+
+An import also accepts a "document", which is a file that consists of one JSON object:
+
+- the output of `etcdctl get -w json`;
+- an object that maps keys to values, such as {"a": "1", "b": "2"}."""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ field is many times larger than its text."""
 
 DOCUMENT_FIELDS_MAX = 300_000
 """The limit on the fields of a file that is one JSON object, which is read as a whole. etcdctl
-prints up to six for a key."""
+prints up to six fields for each key."""
 
 LARGE_FILE_ADVICE = "write the file with `kvctl export`, which has one key on each line"
 FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"(?P<name>[^"]*)"|$)')
@@ -137,7 +141,8 @@ def _text_or_base64_field(name: str, data: bytes) -> dict[str, str]:
 
 
 def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
-    """Yield the entries of a file. `kind` is one of FORMATS. Raises KeyFileError.
+    """Yield the entries of a file. `kind` is one of FORMATS. Raises `KeyFileError` if the file is
+    malformed, repeats a key, or comes from a failed export.
 
     NDJSON and YAML are read one entry at a time. A file that is one JSON object is read as a
     whole."""

@@ -47,6 +47,7 @@ def _range_text(lines: range) -> str:
 
 
 def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
+    """Yield the differences between two lists of lines, grouped into hunks as by `diff -u`."""
     groups: list[list[Edit]] = []
     for edit in changes(old, new):
         if not groups or edit.old_from - groups[-1][-1].old_to > 2 * CONTEXT_LINES:
@@ -92,15 +93,15 @@ def _changes(old: list[int], new: list[int]) -> list[Edit]:
     `x` is a position in `old`, `y` is a position in `new`, and `k` is the diagonal `x - y`."""
     if not old or not new:
         return [Edit(0, len(old), 0, len(new))] if old or new else []
-    reached = _search(old, new)
-    if reached is None:
+    search_trace = _search(old, new)
+    if search_trace is None:
         return [Edit(0, len(old), 0, len(new))]
     backwards: list[Edit] = []
     x = len(old)
     y = len(new)
-    for edits in range(len(reached) - 1, 0, -1):
-        # Back along the equal lines, then over the one that differs.
-        furthest = reached[edits - 1]
+    for edits in range(len(search_trace) - 1, 0, -1):
+        # Go back past the equal lines, to the line that this edit inserted or deleted.
+        furthest = search_trace[edits - 1]
         k = x - y
         is_insertion = k == -edits or (k != edits and furthest[k - 1] < furthest[k + 1])
         last_k = k + 1 if is_insertion else k - 1
@@ -118,13 +119,15 @@ def _changes(old: list[int], new: list[int]) -> list[Edit]:
 
 
 def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
-    """Run Myers' diff algorithm and return its trace, or None if a work limit is exceeded. Entry d
-    maps each diagonal to the furthest position in `old` that d edits reach."""
-    reached: list[dict[int, int]] = []
+    """Run Myers' diff algorithm and return its trace, or None if a work limit is exceeded.
+
+    `x` is a position in `old`, `y` is a position in `new`, and `k = x - y` is their "diagonal".
+    Item d of the trace maps each diagonal to the highest `x` that can be reached with d edits."""
+    search_trace: list[dict[int, int]] = []
     furthest = {1: 0}
     comparisons = 0
     for edits in range(min(len(old) + len(new), EDITS_MAX) + 1):
-        now: dict[int, int] = {}
+        next_furthest: dict[int, int] = {}
         for k in range(-edits, edits + 1, 2):
             if k == -edits or (k != edits and furthest[k - 1] < furthest[k + 1]):
                 x = furthest[k + 1]
@@ -135,12 +138,12 @@ def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
             while x < len(old) and y < len(new) and old[x] == new[y]:
                 x += 1
                 y += 1
-            now[k] = x
+            next_furthest[k] = x
             if x >= len(old) and y >= len(new):
-                return [*reached, now]
+                return [*search_trace, next_furthest]
             comparisons += x - start
             if comparisons > COMPARISONS_MAX:
                 return None
-        reached.append(now)
-        furthest = now
+        search_trace.append(next_furthest)
+        furthest = next_furthest
     return None

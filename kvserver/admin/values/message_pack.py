@@ -1,4 +1,4 @@
-"""Reads MessagePack as data that JSON can express."""
+"""Converts MessagePack values to JSON, so that they can be displayed and compared."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ CONTAINER_TYPES = frozenset([*range(0x81, 0x90), *range(0x91, 0xA0), *range(0xDC
 
 
 def to_json(value: bytes) -> bytes | None:
-    """Convert a MessagePack map or array to JSON, or return None if the value is neither."""
+    """Convert a MessagePack map or array to JSON, or return None if the value is neither, or is
+    larger than PACKED_BYTES_MAX."""
     if not value or value[0] not in CONTAINER_TYPES or len(value) > PACKED_BYTES_MAX:
         return None
     try:

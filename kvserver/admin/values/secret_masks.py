@@ -1,10 +1,16 @@
 """Finds and masks values that look like secrets, by the name of their key or by their content.
 
-JSON and YAML are parsed first, so a secret is found and compared however it is written. Patterns
-find the secrets in their strings and comments, and in all other text.
+To mask a secret is to replace it with dots, as in `password: ••••••••`. What is masked depends on
+the value:
 
-This prevents accidental exposure in the console and in kvctl's summaries, but doesn't find every
-secret. Permissions decide who may read a key."""
+- If the key's name suggests a secret, such as /db/password, the whole value is masked.
+- JSON and YAML are parsed, and fields with names such as `password` are masked.
+- Their other strings, their comments and all other text are searched with regular expressions, for
+  example for private keys and for passwords in URLs.
+- If gzip, base64 or MessagePack contains a secret, the whole value is masked.
+
+Masking prevents accidental exposure in the console and in kvctl's summaries. It doesn't find every
+secret, and doesn't replace permissions."""
 
 from __future__ import annotations
 
@@ -103,8 +109,8 @@ def masked(value: bytes) -> bytes:
 def masked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
     """Mask two versions of a value for a comparison.
 
-    The masks are numbered, as in `••••••••#2`, and only equal secrets get equal numbers. So the
-    results differ wherever the values do, whatever else has changed."""
+    The masks are numbered, as in `••••••••#2`, and only equal secrets get equal numbers. So a
+    comparison shows that a secret has changed, without showing the secret."""
     if not before or not after:
         return masked(before), masked(after)
     if isinstance(before, SecretValue) or isinstance(after, SecretValue):
@@ -132,7 +138,8 @@ def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
 
 
 def needs_whole_value(value: bytes) -> bool:
-    """Whether masking only the value's beginning could miss that it is secret."""
+    """Whether the value must be masked before it is shortened, because its beginning alone might
+    not be recognized as secret."""
     return bool(value and (isinstance(value, SecretValue) or _SECRET_MANIFEST.search(value)))
 
 
@@ -197,8 +204,8 @@ def _scalars(field: Field, *, is_secret: bool) -> Iterator[tuple[Scalar, bool]]:
         for item in field:
             yield from _scalars(item, is_secret=is_secret)
     else:
-        # In {"name": "DB_PASSWORD", "value": …}, one field's value is the name of the other.
-        is_labelled = any(
+        # In {"name": "DB_PASSWORD", "value": …}, the field `name` shows that `value` is a secret.
+        has_secret_name_field = any(
             name.value.lower() in ("name", "key")
             and isinstance(item, Scalar)
             and _SECRET_NAME.search(item.value)
@@ -216,9 +223,9 @@ def _scalars(field: Field, *, is_secret: bool) -> Iterator[tuple[Scalar, bool]]:
                     yield from _scalars(content, is_secret=True)
                 continue
             is_inherited = is_secret and name.value != "name"
-            is_value = is_labelled and name.value.lower() == "value"
-            is_named = _names_secret(name.value, item)
-            yield from _scalars(item, is_secret=is_inherited or is_value or is_named)
+            is_secret_value = has_secret_name_field and name.value.lower() == "value"
+            has_secret_name = _names_secret(name.value, item)
+            yield from _scalars(item, is_secret=is_inherited or is_secret_value or has_secret_name)
 
 
 def _names_secret(name: str, item: Field) -> bool:
@@ -235,7 +242,8 @@ def _between_scalars(text: str, replacement: Replacement) -> bytes:
 
 
 def _replace_in_string(value: str, written: str, replacement: Replacement) -> bytes:
-    """Mask the secrets inside a string, such as the password in a URL."""
+    """Mask the secrets inside a string, such as the password in a URL. `value` is the parsed
+    string, and `written` is its source text, with quotes and escapes."""
     if written.startswith(("|", ">")):  # a YAML block has no escapes, and keeps its lines
         return _replace_in_text(written.encode(), replacement)
     content = value.encode(errors="backslashreplace")
@@ -273,8 +281,9 @@ def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
 
 
 def _kubernetes_text(value: bytes, replacement: Replacement) -> bytes | None:
-    """Return an object as masked YAML, the value itself if it has no secrets, or None if it can't
-    be decoded."""
+    """Return a Kubernetes object as masked YAML, or `value` itself if it has no secrets.
+
+    Return None if it can't be decoded, or must be masked as a whole because of its key's name."""
     try:
         content = decode(value)
     except ObjectError:

@@ -1,4 +1,6 @@
-"""Whether an edited value is still valid JSON, YAML or TOML."""
+"""Checks that an edited value is still valid JSON, YAML or TOML.
+
+The checks also reject some mistakes that Python's parsers accept, such as a repeated field name."""
 
 from __future__ import annotations
 
@@ -106,7 +108,8 @@ def _check_json_tokens(text: str) -> None:
 def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
     """Raise `MarkedYAMLError` for an alias without an anchor, a repeated name or deep nesting."""
     anchors: set[str | None] = set()
-    # For each open collection: the names of a mapping, and whether each next node is a name.
+    # For each open collection: the field names seen so far, and an iterator that says whether the
+    # next node is a field name.
     levels: list[tuple[set[str], Iterator[bool]]] = [(set(), repeat(False))]
     for event in events:
         problem = ""

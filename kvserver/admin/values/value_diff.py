@@ -1,7 +1,11 @@
 """Says what changed in a value: which fields of JSON or YAML, or which words of other text.
 
-Scalars are compared as text, so that numbers keep their digits and `1` differs from `true`. Lists
-and words are aligned by line_diff.py, which limits the work for any input."""
+An example of a result is `spec.replicas: 2 → 3`. Scalars are compared as text, so that numbers keep
+their digits and `1` differs from `true`. Lists and words are aligned by line_diff.py, which limits
+the work for any input.
+
+The texts may contain "masks" such as `••••••••#2`, which secret_masks.py has put in place of
+secrets. A different number means a different secret, which is reported as HIDDEN_CHANGE."""
 
 from __future__ import annotations
 
@@ -19,14 +23,15 @@ WHOLE_CHARACTERS_MAX = 60
 """If a field's string is longer than this, only its changed words are reported."""
 CONTEXT_CHARACTERS = 24
 JOINED_WORDS_MAX = 2
-"""Changes with at most so many words or spaces between them are reported as one."""
+"""Changes with at most this many words or spaces between them are reported as one."""
 LABEL_CHARACTERS_MAX = 100
 PATH_CHARACTERS_MAX = 300
 BOOKKEEPING = (
     "metadata.managedFields",
     'metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]',
 )
-"""Fields in which Kubernetes repeats other changes. They are listed only if there are no others."""
+"""Fields in which Kubernetes records changes to other fields. They are reported only if no other
+field has changed."""
 IDENTIFYING_NAMES = ("name", "id", "key", "host", "address", "url", "type", "port", "containerPort")
 """Fields that usually identify an item of a list, the most reliable first."""
 HIDDEN_CHANGE = "hidden text changed"
@@ -48,12 +53,14 @@ Tree: TypeAlias = "dict[str, Tree] | list[Tree] | str"
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One changed place. `path` names a field, such as `spec.replicas`, and is empty in plain text.
-    `old` is empty for an addition, and `new` for a removal. If only some words have changed, `lead`
-    and `trail` are the text around them, and `position` is the number of words before them.
+    """One difference between two values.
 
-    With `is_hidden`, masked text has changed, and `old` and `new` are empty. The change may not be
-    in the secret: the mask of `PASSWORD=x run-backup` also covers the command."""
+    - `path` names the field, such as `spec.replicas`. It is empty in plain text.
+    - `old` is empty for an addition, and `new` is empty for a removal.
+    - If only some words have changed, `lead` and `trail` are the text before and after those words.
+      `position` is the index of the first changed word.
+    - `is_hidden` means that masked text has changed; `old` and `new` are then empty. The secret
+      itself may be unchanged: in `PASSWORD=x run-backup`, the mask also covers the command."""
 
     path: str
     old: str
@@ -172,9 +179,9 @@ def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
     """Choose the field by which the items of two lists are matched, or return None. The field's
     values must be unique within each list.
 
-    A field in IDENTIFYING_NAMES is preferred. Otherwise a string field is chosen, if it is the only
-    one that has a common value in both lists. Other numeric fields aren't chosen, because they are
-    often settings."""
+    A field in IDENTIFYING_NAMES is preferred. If the items have no such field, the candidates are
+    the string fields by which at least one old item matches a new item. There must be exactly one
+    candidate. Numeric fields aren't candidates, because they are often settings."""
     first = next(iter(old + new), None)
     if not isinstance(first, dict):
         return None
@@ -189,15 +196,16 @@ def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
             return name
     if len(old) == len(new) == 1:  # every field is unique
         return None
-    if any(name in first for name in IDENTIFYING_NAMES):  # it is only a part of the identity
+    if any(name in first for name in IDENTIFYING_NAMES):  # present, but can't identify the items
         return None
     strings = [name for name in matches if matches[name] and type(first[name]) is str]
     return strings[0] if len(strings) == 1 else None
 
 
 def _by_label(items: list[Tree], name: str) -> dict[str, Tree]:
-    """Index items by their field `name`, as `LOG_LEVEL` or `port=80`. The result is empty unless
-    the field is a short, unmasked scalar in all items."""
+    """Map each item's label to the item. The label is made from the field `name`, and looks like
+    `LOG_LEVEL` or `port=80`. The result is empty unless that field is a short, unmasked scalar in
+    all items."""
     by_label: dict[str, Tree] = {}
     for item in items:
         value = item.get(name) if isinstance(item, dict) else None

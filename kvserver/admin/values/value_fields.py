@@ -1,4 +1,7 @@
-"""Parses JSON and YAML into fields, and records the position of each scalar in the text."""
+"""Parses JSON and YAML into fields, and records the position of each scalar in the text.
+
+A "field" is a mapping, a list or a scalar (a string, number, boolean or null). With the positions,
+a secret can be replaced in the text without changing the formatting around it."""
 
 from __future__ import annotations
 
@@ -58,7 +61,8 @@ def parse_fields(text: str) -> Field:
 
 
 def _json_items(tokens: Iterator[re.Match[str]]) -> list[Field]:
-    """Read valid JSON up to the end of the current list or object, whose names count as items."""
+    """Read valid JSON up to the end of the current list or object. For an object, the result has
+    its names and values in turn."""
     items: list[Field] = []
     for token in tokens:
         if token[0] in ("]", "}"):

@@ -13,7 +13,12 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
-from kvserver.admin.history.changes_service import Around, AskMembers, find_revision, read_authors
+from kvserver.admin.history.changes_service import (
+    AdjacentChanges,
+    AskMembers,
+    find_revision,
+    read_authors,
+)
 from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.platform.clock import utc
@@ -100,7 +105,7 @@ def parse_moment(text: str, *, is_since: bool = False) -> datetime:
         bad_arguments(str(error))
 
 
-def _changes_around(members: Connection, moment: datetime) -> Around:
+def _changes_around(members: Connection, moment: datetime) -> AdjacentChanges:
     with _author_requests(members) as ask:
         return find_revision(ask, moment.timestamp(), members.client.revision())
 

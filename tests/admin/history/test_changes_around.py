@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.admin.history.changes_service import Around, changes_around
+from kvserver.admin.history.changes_service import AdjacentChanges, changes_around
 from kvserver.proto.changes_pb2 import Author
 
 READS_MAX = 12
 
 
-def search(seconds: float, revisions: range, time_of: Callable[[int], int]) -> Around:
+def search(seconds: float, revisions: range, time_of: Callable[[int], int]) -> AdjacentChanges:
     reads = 0
 
     def read(wanted: Iterable[int]) -> dict[int, Author]:
