@@ -1,11 +1,17 @@
 """Checks for every request that the account may use the view.
 
-`@allow(...)` attaches the rule to the view and enforces it; `AccessMiddleware` refuses views
-without one, and tests/console/web/test_access.py lists all of them. A view of a cluster gets
-`request.cluster`, `request.role` and `request.reader`. It gets `request.writer` only if the rule
-says that the view writes, the method isn't GET and the connection isn't read-only.
-With `?reveal=1`, any page of a cluster shows secret values, and an audit row says so.
-"""
+`@allow(...)` attaches an access rule to a view and enforces it. `AccessMiddleware` refuses views
+that have no rule, and tests/console/web/test_access.py lists the rules of all views.
+
+For the pages of a cluster, `@allow` adds these attributes to the request:
+
+- `cluster`: the stored connection to the cluster.
+- `role`: the console account's role on that cluster.
+- `reader`: makes the calls that read from the cluster.
+- `writer`: makes the calls that change the cluster. It is set only if the rule has `writes=True`,
+  the method isn't GET or HEAD, and the connection isn't read-only.
+
+With `?reveal=1`, a cluster's page shows secret values unmasked, and the audit log records this."""
 
 from __future__ import annotations
 
@@ -100,7 +106,10 @@ def allow(
     own_ranges: bool = False,
     all_keys: bool = False,
 ) -> Callable[[View], View]:
-    """Return a decorator that enforces who may open a view. By default only GET is allowed."""
+    """Return a decorator that enforces who may open a view.
+
+    `who` is an access level, or the lowest role that is required on the cluster. `methods` are the
+    allowed HTTP methods (default: GET). `Rule` explains the other arguments."""
     verbs = _with_head(methods or ("GET",))
     rule = Rule(
         who, verbs, writes, before_password_change, before_etcd_sign_in, own_ranges, all_keys
@@ -138,15 +147,18 @@ def _with_head(methods: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpResponse | None:
-    """Check a request against a view's access rule. If access is allowed, add the account's and
-    cluster's attributes to the request and return None. Otherwise return a redirect, or raise
-    `PermissionDenied` or `Http404`."""
+    """Check a request against a view's access rule, and return None if it may proceed.
+
+    Returns a redirect if the person must first sign in or change their password. Raises
+    `PermissionDenied` if the account lacks the required access. For a cluster's page, this also
+    removes `cluster` from the view's `kwargs` and calls `enter_cluster`, which can raise
+    `Http404`."""
     if rule.who is Who.ANYONE:
         return None
     account = request.user
     if not account.is_authenticated:
         if request.headers.get("HX-Request"):
-            # htmx would insert the login page into the current page.
+            # Reload instead of redirecting, or htmx would insert the login page into this page.
             return HttpResponse(status=401, headers={"HX-Refresh": "true"})
         return redirect_to_login(request.get_full_path())
     if account.must_change_password and not rule.before_password_change:
@@ -165,7 +177,8 @@ def as_console_admin(request: HttpRequest) -> Iterator[None]:
     Use it for every write that gives access. Raises `PermissionDenied` if the account has stopped
     being an admin since the request began."""
     with transaction.atomic():
-        # All admins are locked in one order, so that two who change each other can't deadlock.
+        # Lock the rows of all admins, always in the same order. Otherwise two admins who edit
+        # each other's accounts could deadlock.
         admins = list(Account.objects.filter(is_admin=True).select_for_update(no_key=True))
         if cast(Account, request.user).current() not in admins:
             raise PermissionDenied(
@@ -177,10 +190,11 @@ def as_console_admin(request: HttpRequest) -> Iterator[None]:
 def enter_cluster(
     request: HttpRequest, account: Account, rule: Rule, slug: str
 ) -> HttpResponse | None:
-    """Find the cluster `slug` and check the account's role on it against `rule`.
+    """Check the account's role on the cluster `slug`, and add the cluster to the request.
 
-    Returns a redirect if the person must sign in to etcd first. Raises `PermissionDenied`, or
-    `Http404` if the cluster doesn't exist or the account has no role on it."""
+    Returns a redirect if the person must sign in to etcd first, otherwise None. Raises `Http404` if
+    the cluster doesn't exist or the account has no role on it, and `PermissionDenied` if `rule`
+    forbids the request."""
     assert isinstance(rule.who, Role)
     cluster = Cluster.objects.filter(slug=slug).first()
     role = account.role_on(cluster) if cluster else None

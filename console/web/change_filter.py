@@ -1,4 +1,8 @@
-"""The URL parameters that hide keys from History and Watch, and fold repeated changes."""
+"""The filter of the History and Watch pages, which is stored in these URL parameters:
+
+- `hide`, `hide_prefix`: a key or a prefix to leave out. Both can be repeated.
+- `text`: show only the keys that contain this text.
+- `fold=off`: don't fold, that is, don't combine repeated changes into one row."""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ class ChangeFilter:
 
     @classmethod
     def of(cls, query: QueryDict) -> ChangeFilter:
-        """Read the parameters `hide`, `hide_prefix`, `fold` and `text`. Raises BadAddress."""
+        """Read the filter from URL parameters. Raises BadAddress if a key or the text is
+        malformed."""
 
         def keys(name: str) -> tuple[bytes, ...]:
             return tuple(bytes_of(text) for text in dict.fromkeys(query.getlist(name)) if text)
@@ -42,6 +47,7 @@ class ChangeFilter:
 
     @property
     def pairs(self) -> Pairs:
+        """The whole filter as (name, value) pairs for a URL."""
         pairs = self.hidden_pairs
         if self.text:
             pairs.append(("text", show(self.text)))
@@ -50,7 +56,8 @@ class ChangeFilter:
         return pairs
 
     def context(self, path: str, address: Pairs) -> dict[str, Any]:
-        """The context of history/_filter.html. `address` has all parameters of the page."""
+        """Return the context of history/_filter.html. `path` and `address` are the path and all URL
+        parameters of the current page."""
 
         def without(removed: tuple[str, str]) -> str:
             return pairs_url(path, [pair for pair in address if pair != removed])

@@ -1,4 +1,4 @@
-"""Confirmation of destructive actions."""
+"""Makes the user type a production cluster's name to confirm a destructive action."""
 
 from __future__ import annotations
 

@@ -32,6 +32,7 @@ from console.jobs.transfer.plan import Expired
 from console.web import setup_errors
 from console.web.key_urls import BadAddress
 
+# The headline, HTTP status and explanation for each kind of error.
 STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Unreachable: (
         "The cluster isn't responding",
@@ -110,7 +111,7 @@ def _outcome(request: HttpRequest) -> str:
     return "unchanged"
 
 
-def _state(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], int]:
+def _texts_and_status(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], int]:
     """The texts and the status of an error page."""
     headline, status, explanation = STATES[type(error)]
     if error.is_database_full:
@@ -140,7 +141,7 @@ class FailedAttempt(Exception):
 @contextmanager
 def attempt(tried: str, **context: Any) -> Iterator[None]:
     """Turn a `ClusterError` in the `with` block into `FailedAttempt`, for which the middleware
-    shows an error page. `tried` names the action."""
+    shows an error page. `tried` names the action, and `context` is passed to the template."""
     try:
         yield
     except ClusterError as error:
@@ -150,9 +151,9 @@ def attempt(tried: str, **context: Any) -> Iterator[None]:
 def cluster_error(
     request: HttpRequest, error: ClusterError, tried: str, **context: Any
 ) -> HttpResponse:
-    """Render the error page for a failed call to a cluster. `tried` is the beginning of a sentence
-    that names the action."""
-    texts, status = _state(request, error)
+    """Render the error page for a failed call to a cluster. `tried` names the action, for example
+    "Reading the key"."""
+    texts, status = _texts_and_status(request, error)
     return render(
         request,
         "errors/cluster.html",
@@ -189,7 +190,7 @@ def form_again(
     request: HttpRequest, template: str, error: ClusterError, context: dict[str, Any]
 ) -> HttpResponse:
     """Shows the form again, with its input and the reason for the failure."""
-    texts, status = _state(request, error)
+    texts, status = _texts_and_status(request, error)
     context = context | {
         "failure": error,
         **texts,
@@ -243,7 +244,8 @@ def permission_denied(request: HttpRequest, exception: Exception | None = None) 
 
 def not_found(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
     text = _message(exception)
-    # Hide Django's message for an unknown URL, because it lists all URL patterns that were "tried".
+    # Hide Django's message for an unknown URL, because it lists all URL patterns. That message is
+    # recognized by the word "tried".
     return plain(request, "Page not found", "" if "tried" in text else text, 404)
 
 
@@ -267,7 +269,7 @@ def server_error(request: HttpRequest) -> HttpResponse:
 def plain(
     request: HttpRequest, headline: str, text: str, status: int, *, back: str = ""
 ) -> HttpResponse:
-    """A simple error page. `back` is the address of a page of the console to continue with."""
+    """Render a simple error page. `back` is the URL of a console page to link to."""
     is_get = request.method in {"GET", "HEAD"}
     context = {
         "title": headline,

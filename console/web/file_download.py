@@ -46,13 +46,13 @@ class _Once:
     def __init__(self, call: Callable[[str], None]) -> None:
         self._call = call
         self._lock = threading.Lock()
-        self._is_over = False
+        self._was_called = False
 
     def __call__(self, reason: str) -> None:
         with self._lock:
-            if self._is_over:
+            if self._was_called:
                 return
-            self._is_over = True
+            self._was_called = True
         self._call(reason)
 
 

@@ -12,11 +12,13 @@ and one `Form`, which the view binds with `Form.previewed(request)` for both GET
     </div>
 
 - `{% confirmed form %}` repeats the cleaned values that the preview was computed from, as hidden
-  fields. A time is repeated as its revision. So the POST acts on the values that were shown.
+  fields. So the POST acts on the values that were shown. A time such as "10 min ago" is replaced
+  by the revision that the preview used.
 - `data-previews` lists the ids of the elements that depend on the fields. They must always be
   rendered, even if empty. When a field changes, static/preview.js disables these elements at once,
-  requests the page with the new values, and replaces the elements and the fields' errors. If the
-  first form is posted (an upload), or the request fails, the script empties the elements instead.
+  requests the page with the new values, and replaces the elements and the fields' errors. If that
+  request fails, or the form with `data-previews` uses POST (as uploads do), the script empties the
+  elements instead.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from console.web.errors import sentence
 from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
 from console.web.revision_field import look_up
 
-TTL_SECONDS_MAX = 9_000_000_000  # spec/lease.md G3
+TTL_SECONDS_MAX = 9_000_000_000  # the longest lease that etcd grants (spec/lease.md G3)
 
 
 class Form(forms.Form):
@@ -55,8 +57,9 @@ class Form(forms.Form):
 
     @classmethod
     def previewed(cls, request: HttpRequest, **options: Any) -> Self:
-        """The form with the posted values, or else with those in the URL. If the URL lacks a
-        required field, the form is unbound and the URL's values are its initial ones."""
+        """Return the form, bound to the posted values or, for a GET, to the URL's parameters. If
+        the URL lacks a required field, the form stays unbound and only shows the parameters as
+        initial values."""
         if request.method == "POST":
             return cls.posted(request, **options)
         if all(name in request.GET for name, field in cls.base_fields.items() if field.required):
@@ -64,7 +67,7 @@ class Form(forms.Form):
         options["initial"] = options.get("initial", {}) | request.GET.dict()
         return cls(request, **options)
 
-    def checked(self) -> dict[str, Any]:
+    def cleaned_or_raise(self) -> dict[str, Any]:
         """Validate the form and return its cleaned values. Raises BadAddress if it is invalid. Use
         this for forms that have no visible fields on which to show errors."""
         if not self.is_valid():
@@ -77,8 +80,8 @@ class Form(forms.Form):
         return 422 if self.errors else 200
 
     def confirmed_values(self) -> list[tuple[str, str]]:
-        """Return (name, text) pairs that give the same cleaned values whenever they are posted.
-        Passwords and files are left out."""
+        """Return the hidden fields of `{% confirmed form %}` as (name, text) pairs. Posting them
+        later gives the same cleaned values as now. Passwords and files are left out."""
         pairs: list[tuple[str, str]] = []
         for name, field in self.fields.items():
             if isinstance(field.widget, forms.PasswordInput | forms.FileInput):
@@ -170,6 +173,8 @@ class RevisionField(ParsedField):
     note = ""
 
     def parse(self, text: str) -> int:
+        """Return the revision. Raises `ValidationError` if no revision is known for the entered
+        time, and `BadAddress` if the text is neither a time nor a number."""
         try:
             found = look_up(self.request.reader, text)
         except NoRevisionAtTime as error:
@@ -188,6 +193,8 @@ class DurationField(ParsedField):
         self.seconds_max = seconds_max
 
     def parse(self, text: str) -> int:
+        """Return the seconds. Raises `BadAddress` if the text isn't a duration in the allowed
+        range."""
         seconds = parse_seconds(text)
         if not seconds:
             raise BadAddress("enter a duration such as 90s, 10m, 2h or 1d")

@@ -1,6 +1,7 @@
 """Holds the short help text of each console page, and the guide that says more.
 
-A page without its own text uses the text of its views' package."""
+`PAGES` has the texts of single pages, by the name of their URL route. A page that isn't listed
+there gets the text of its area from `AREAS`. An area is a package in console/pages/."""
 
 from __future__ import annotations
 
@@ -257,7 +258,7 @@ GUIDES = {
     "accounts": "console#accounts-and-roles",
     **dict.fromkeys(("clients", "busiest_keys"), "tools#find-the-cause-of-load"),
 }
-"""The link (`kvserver/guides.py`) for a route or an area."""
+"""The guide for a route or an area, as `topic` or `topic#anchor` (see kvserver/guides.py)."""
 
 
 def help_of(route: str, module: str) -> tuple[str, ...]:

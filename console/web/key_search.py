@@ -1,7 +1,8 @@
 """The search for keys that the key browser and the command palette share.
 
-Each request makes one step. Its response has the URL of the next step, which holds the progress,
-so a search ends as soon as the browser stops asking."""
+etcd has no search index, so the console must scan the keys, which can take long. Each HTTP request
+therefore scans for about half a second (one step). Its response contains the URL of the next step,
+and that URL holds the progress. So a search ends as soon as the browser stops sending requests."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ STEP_SECONDS_MAX = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """A search below `prefix`, and its progress so far."""
+    """A search for `needle` in the keys under `prefix`, and its progress so far."""
 
     prefix: bytes
     needle: Needle
@@ -33,7 +34,7 @@ class Search:
 
     @classmethod
     def from_query(cls, query: Mapping[str, str], *, in_values: bool = False) -> Search:
-        """Read a search from URL parameters. Raises BadAddress."""
+        """Read a search from URL parameters. Raises BadAddress if a parameter is malformed."""
         view_options = ViewOptions.from_query(query)
         needle = Needle.parse(query.get("q", ""), query.get("case") != "match", in_values)
         progress = Progress(
@@ -46,7 +47,8 @@ class Search:
 
     def step(self, reader: Reader, shown: range) -> SearchStep:
         """Continue the search for about STEP_SECONDS_MAX. Matches are numbered across all steps,
-        and only those with a number in `shown` are returned. Raises ClusterError."""
+        and only the matches whose number is in `shown` are returned. Raises ClusterError if a read
+        fails."""
         reader = reader.reading(is_serializable=self.view_options.is_serializable)
         deadline = time.monotonic() + STEP_SECONDS_MAX
         return scan(

@@ -1,4 +1,11 @@
-"""Puts etcd keys into URLs and parses them back. Bytes are first escaped as text (byte_text.py)."""
+"""Builds and parses the URLs of keys and key lists.
+
+A key can contain any byte, so it is first escaped as text (domain/byte_text.py). The URL of a key
+list has these parameters for paging:
+
+- `after`: the last key of the previous page.
+- `seen`: the number of keys on the earlier pages.
+- `pin`: the revision to read at, so that all pages show the same state."""
 
 from __future__ import annotations
 
@@ -35,7 +42,7 @@ def key_of(request: HttpRequest) -> bytes:
 
 def page_of(request: HttpRequest, view_options: ViewOptions) -> tuple[bytes, Page]:
     """Parse a key list's URL into the key prefix and the page of the list to show. The page is read
-    at the revision in `view_options`, or else at the one in the URL parameter `pin`."""
+    at the revision in `view_options`, or else at the revision in the URL parameter `pin`."""
     query = request.GET
     prefix = bytes_of(query.get("prefix", ""))
     last_key = bytes_of(query["after"]) if query.get("after") else None
@@ -48,6 +55,8 @@ def page_of(request: HttpRequest, view_options: ViewOptions) -> tuple[bytes, Pag
 
 
 def key_url(cluster: Cluster, key: bytes, view: str = "key", **more: object) -> str:
+    """Return the URL of a key's page. `view` is the route's name, and `more` adds URL
+    parameters."""
     return page_url(cluster, view, key=show(key), **more)
 
 
@@ -59,6 +68,8 @@ def list_url(
     view_options: ViewOptions | None = None,
     **more: object,
 ) -> str:
+    """Return the URL of one page of the keys under `prefix`. `pin` is the revision for the first
+    page; a later `page` has its own revision. `more` adds URL parameters."""
     params: dict[str, object] = {"prefix": show(prefix)} if prefix else {}
     params |= view_options.params() if view_options else {}
     if page and page.last_key is not None:
@@ -112,7 +123,8 @@ HEX_ID = re.compile(r"-?[0-9a-f]{1,16}", re.IGNORECASE | re.ASCII)
 
 
 def lease_id(text: str) -> int:
-    """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises BadAddress."""
+    """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises BadAddress if
+    the text isn't such a number, or doesn't fit into an int64."""
     if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
         raise BadAddress("a lease ID must be hexadecimal, as shown by etcdctl lease list")
     return int(text, 16)

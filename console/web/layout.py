@@ -59,6 +59,8 @@ REQUIRED_ROLES = {"snapshots": Role.OPERATOR, "maintenance": Role.OPERATOR}
 
 @dataclass(frozen=True, slots=True)
 class MenuEntry:
+    """A link in the sidebar. `name` is its URL name, and `key` its keyboard shortcut after `g`."""
+
     name: str
     label: str
     url: str
@@ -151,11 +153,15 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
 
 
 def is_dialog(request: HttpRequest) -> bool:
+    """Whether htmx will show the response in a dialog, instead of as a whole page."""
     return request.headers.get("HX-Target") == "dialog"
 
 
 def pager(request: HttpRequest, skip: int, size: int, total: int, **query: str) -> dict[str, Any]:
-    """Return the template context for pagination: the row numbers shown and the page links."""
+    """Return the template context for pagination: the row numbers shown and the page links.
+
+    The page shows up to `size` of `total` rows, after the first `skip` rows. `query` has the URL
+    parameters that the links keep."""
     kept = {name: value for name, value in query.items() if value}
     end = skip + size
     return {

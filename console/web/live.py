@@ -1,9 +1,12 @@
 """The base class and the access checks for WebSockets that keep a page up to date.
 
-A denied socket is accepted and then closed with code 4401 (not signed in) or 4403 (not allowed).
-Refusing the handshake would look like a network error, and the browser would retry forever. The
-Origin header must be trusted, as for CSRF. Access is rechecked while the socket is open, so signing
-out or losing a role closes it."""
+A socket needs a signed-in account with a role on the cluster. Its Origin header must also be
+trusted, so that other websites can't connect with the user's cookie. Access is rechecked while the
+socket is open, so signing out or losing a role closes the socket.
+
+If access is denied, the socket is accepted and then closed with code 4401 (not signed in) or 4403
+(not allowed). Refusing the handshake would look like a network error, and the browser would retry
+forever."""
 
 from __future__ import annotations
 
@@ -102,7 +105,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         return request
 
     async def _check_access(self) -> int | None:
-        """Return a WebSocket close code if the session has lost access, or None if it is valid."""
+        """Return a WebSocket close code if the session has lost access, otherwise None."""
         slug = self.scope["url_route"]["kwargs"]["cluster"]
         refusal, cluster = await database_sync_to_async(admit)(self.session_key, slug, self.needs)
         if cluster is not None:
@@ -111,6 +114,8 @@ class LiveConsumer(AsyncWebsocketConsumer):
 
 
 class NoSuchSocket(AsyncWebsocketConsumer):
+    """Closes a WebSocket that was opened for an unknown URL."""
+
     async def connect(self) -> None:
         await self.accept()
         await self.close(CLOSE_FORBIDDEN)
@@ -157,10 +162,12 @@ def is_trusted_origin(scope: dict[str, Any]) -> bool:
         return True
     host = urlsplit(origin).netloc
     allowed = settings.ALLOWED_HOSTS
-    return bool(host) and host == headers.get(b"host") and validate_host(_name(host), allowed)
+    return (
+        bool(host) and host == headers.get(b"host") and validate_host(_without_port(host), allowed)
+    )
 
 
-def _name(netloc: str) -> str:
+def _without_port(netloc: str) -> str:
     """Strip the port from `netloc`, for comparison with ALLOWED_HOSTS."""
     if netloc.endswith("]"):  # an IPv6 address without a port
         return netloc

@@ -86,7 +86,9 @@ class CompressionMiddleware(GZipMiddleware):
 
 class StaticResponseMiddleware(MiddlewareMixin):
     """Turns a streamed static file into an ordinary response, which can be compressed and needs no
-    synchronous iterator under ASGI. Browsers may keep a file whose URL has a fingerprint."""
+    synchronous iterator under ASGI.
+
+    If the URL has a hash of the file's content (`?v=`), browsers may cache the file for a year."""
 
     def process_response(
         self, request: HttpRequest, response: HttpResponseBase
@@ -118,6 +120,7 @@ class AccessMiddleware(MiddlewareMixin):
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any
     ) -> None:
+        """Raise `ImproperlyConfigured` if the view isn't decorated with `@allow`."""
         if not hasattr(view, "access_rule"):
             raise ImproperlyConfigured(
                 f"{view.__module__}.{view.__name__} has no access rule; decorate it with @allow"

@@ -1,8 +1,7 @@
 """`/healthz`, `/readyz` and `/metrics`, for load balancers, Kubernetes and Prometheus.
 
-They need no session and accept any Host header, so they describe only the console itself and name
-no cluster, account or address.
-"""
+These endpoints need no sign-in and accept any Host header. Because anyone can read them, they
+describe only the console itself and name no cluster, account or address."""
 
 from __future__ import annotations
 
@@ -45,6 +44,7 @@ class _ConsoleCollector(Collector):
 
 
 def _stored_metrics() -> Iterator[GaugeMetricFamily]:
+    """Yield the metrics that are read from the console's database."""
     stalled = stalled_tasks()
     beats = list(Heartbeat.objects.all())
     yield _gauge(
@@ -84,7 +84,7 @@ _requests = Histogram(
 
 
 def healthz() -> HttpResponse:
-    """Respond with 503 unless the database responds and the background tasks run."""
+    """Respond with 200 if the database responds and the background tasks run, otherwise 503."""
     try:
         stalled = stalled_tasks()
     except DatabaseError:

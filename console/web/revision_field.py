@@ -1,7 +1,8 @@
-"""Lets every field for a revision take a time too (templates/history/_revision_field.html).
+"""Lets users enter a time, such as "10 min ago", wherever a page asks for a revision.
 
-A time in a URL is redirected to its revision, so that views, links and guards only see numbers.
-"""
+If a URL has a time in its revision parameter, the browser is redirected to the same URL with the
+revision that was current at that time. So views and links only have to handle numbers. The field's
+HTML is in templates/history/_revision_field.html."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ PARAMETERS = dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys
 
 def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
     """Redirect to the same page with a revision instead of a time. Returns None if the URL has no
-    time."""
+    time, and an error page if the time is invalid or no revision is known for it."""
     route = request.resolver_match.url_name if request.resolver_match else None
     name = PARAMETERS.get(route or "")
     if name is None or request.method != "GET":
@@ -58,7 +59,10 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
 
 def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) -> datetime | None:
     """Parse `text` as a time in the user's time zone. Returns None if the text is empty or a
-    revision number. Relative times count from `at`, or from now. Raises BadAddress."""
+    revision number, and raises BadAddress if it isn't a valid time.
+
+    Relative times count from `at`, or from now. Set `is_since` if the time starts a period: `2h`
+    then means two hours ago."""
     if not text.strip() or text.strip().isdecimal():
         return None
     try:
@@ -68,11 +72,13 @@ def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) ->
 
 
 def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
-    """Find the revision that was current at the time in `text`, such as "10 min ago". Returns None
-    if the text is empty or a number. Raises BadAddress or NoRevisionAtTime."""
-    asked = now()
-    requested = time_of(text, asked)
-    if requested is None:
+    """Find the revision that was current at the time in `text`, such as "10 min ago".
+
+    Returns None if the text is empty or a number. Raises BadAddress if it isn't a valid time, and
+    NoRevisionAtTime if no revision is known for that time."""
+    current_time = now()
+    requested_time = time_of(text, current_time)
+    if requested_time is None:
         return None
     health = reader.health()
     try:
@@ -80,5 +86,5 @@ def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
     except ClusterError:
         newest = compacted = 0  # the page itself reports what it can't read
     return revision_at_time(
-        reader.cluster, health, requested, asked, newest=newest, compacted=compacted
+        reader.cluster, health, requested_time, current_time, newest=newest, compacted=compacted
     )

@@ -1,6 +1,6 @@
 """Error pages for a proxy or database that is set up incorrectly. Each names the setting to change.
 
-They are rendered without the request, and therefore without the session and the database.
+These pages are rendered without the request, and therefore without the session and the database.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from django.shortcuts import render
 from kvserver import guides
 
 log = logging.getLogger(__name__)
+SHOWN_HEADER_CHARACTERS_MAX = 260
 GUIDES = {"proxy": "production#put-the-console-behind-nginx", "database": "console#postgresql"}
 
 
@@ -41,10 +42,11 @@ def _proxy_error(request: HttpRequest) -> HttpResponse | None:
     try:
         request.get_host()
     except DisallowedHost:
+        host = request.headers.get("Host", "")[:SHOWN_HEADER_CHARACTERS_MAX]
         text = (
-            f"The console doesn't accept requests for {request.headers.get('Host', '')[:260]}."
-            " Add the host name, without the port, to KEYDECK_ALLOWED_HOSTS and restart it."
-            " The Helm chart's setting is console.hosts."
+            f"The console doesn't accept requests for {host}."
+            " Add the host name, without the port, to KEYDECK_ALLOWED_HOSTS and restart the"
+            " console. The Helm chart's setting is console.hosts."
         )
         return _page("host", "Host name not allowed", text, 400)
     headers = request.headers
@@ -62,7 +64,7 @@ def _proxy_error(request: HttpRequest) -> HttpResponse | None:
 
 def rejected_origin(request: HttpRequest) -> HttpResponse:
     """Explain why a form's Origin header failed the CSRF check."""
-    origin = request.headers.get("Origin", "")[:260]
+    origin = request.headers.get("Origin", "")[:SHOWN_HEADER_CHARACTERS_MAX]
     host = request.get_host()
     if origin == f"https://{host}":
         return _https_not_detected(403)

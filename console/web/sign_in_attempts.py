@@ -56,6 +56,7 @@ def begin(username: str, source: str, *, is_known: bool = False) -> Attempt:
 
 
 def _check(rows: QuerySet[LoginFailure], username: str, source: str, is_known: bool) -> None:
+    """Raise TooManyAttempts if the failed attempts in `rows` require this attempt to wait."""
     by_account = rows.filter(username=username)
     by_source = rows.filter(address=source)
     limits = [

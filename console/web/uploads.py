@@ -1,8 +1,11 @@
-"""Receives files that are larger than a request may be.
+"""Receives files that are too large for one HTTP request.
 
-static/upload.js posts a file in pieces to a view that calls `receive_piece`, and then submits its
-`UploadForm` with the upload's token instead of the file. The pieces are joined in the data
-directory, so each may reach another console process."""
+1. static/upload.js chooses a token that identifies the upload.
+2. The script posts the file in pieces to a view that calls `receive_piece`.
+3. The script submits the page's `UploadForm`, with the token instead of the file.
+
+The pieces are joined in a file in the data directory, so different console processes can receive
+pieces of the same upload."""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ class _Piece(_Upload):
 def receive_piece(request: HttpRequest, bytes_max: int) -> HttpResponse:
     """Store one piece of a file of up to `bytes_max`. Pieces must arrive in order, and may be
     repeated. The response has status 204, or is JSON with an `error` for the user."""
-    given = _Piece.posted(request).checked()
+    given = _Piece.posted(request).cleaned_or_raise()
     offset = given["offset"]
     piece = given["piece"]
     size_bytes = max(given["size"], offset + piece.size)

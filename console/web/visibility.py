@@ -1,7 +1,8 @@
-"""Decides who may see backups, size reports and jobs if each person has their own etcd user.
+"""Decides who may see a cluster's backups, size reports and jobs.
 
-All three contain keys that were read with one person's permissions. Other people may see them only
-if their own etcd user has the root role."""
+This matters if each person signs in to the cluster with their own etcd user. Backups, size reports
+and jobs then contain keys that were read with one person's permissions. Other people may see these
+results only if their own etcd user has the root role."""
 
 from __future__ import annotations
 
