@@ -40,6 +40,8 @@ class PasswordForm(Form):
             del self.fields["current"]
 
     def clean(self) -> None:
+        """Raise `ValidationError` if the current password is wrong or was tried too often, or if
+        the new password is unchanged or differs from its confirmation."""
         if self.errors:
             return
         account = self.request.user
@@ -98,6 +100,7 @@ class LinkForm(Form):
         self.account = account
 
     def clean_subject(self) -> str:
+        """Raise `ValidationError` if the user ID is already linked to an account."""
         subject: str = self.cleaned_data["subject"]
         if owner := Account.objects.filter(identity=identity_of(subject)).first():
             raise forms.ValidationError(f"This ID is already linked to the account {owner}.")
@@ -125,7 +128,8 @@ class AccountForm(NameForm):
         required=False,
     )
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
-    """The account's access when the form was opened, to detect a change by another admin."""
+    """The account's flags and roles at the time the form was opened. If the stored values differ
+    when the form is posted, the account was changed in the meantime, and the form is rejected."""
 
     def __init__(self, *args: Any, account: Account, **options: Any) -> None:
         super().__init__(*args, account=account, **options)

@@ -1,7 +1,9 @@
-"""The OpenID Connect client, built on authlib.
+"""Talks to the OpenID Connect provider during single sign-on, using authlib.
 
-This module is imported at the first sign-in, because importing authlib takes 0.25 s.
-"""
+1. `redirect_to_provider` sends the browser to the provider's sign-in page.
+2. When the browser returns, `claims_of` fetches the user's claims, such as ID, name and groups.
+
+This module isn't imported until the first sign-in, because importing authlib takes 0.25 s."""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ class ProviderError(Exception):
 
 
 def redirect_to_provider(request: HttpRequest, callback_url: str) -> HttpResponse:
-    """Return a redirect to the provider's sign-in page. Raises `ProviderError`."""
+    """Return a redirect to the provider's sign-in page, from which the browser returns to
+    `callback_url`. Raises `ProviderError` if the provider's configuration can't be fetched."""
     with _as_provider_error():
         response: HttpResponse = _client().authorize_redirect(request, callback_url)
     started = [key for key in dict(request.session) if key.startswith("_state_")]
@@ -41,10 +44,14 @@ def redirect_to_provider(request: HttpRequest, callback_url: str) -> HttpRespons
 
 
 def claims_of(request: HttpRequest) -> dict[str, Any]:
-    """Return the user's claims for the provider's callback request. Raises `ProviderError`."""
+    """Return the user's claims, given the request with which the browser returns from the provider.
+
+    Raises `ProviderError` if this session didn't start the sign-in, or if the provider is
+    unreachable, rejects the sign-in or sends an invalid token."""
     with _as_provider_error():
         client = _client()
-        # Check the state first, because authlib would report the error text of a forged URL.
+        # Check OAuth's `state` parameter first. Otherwise authlib would report the error text in
+        # the URL, which an attacker can choose.
         if not client.framework.get_state_data(request.session, request.GET.get("state")):
             raise ProviderError("the sign-in attempt has expired or was started in another browser")
         token = client.authorize_access_token(request)
@@ -74,7 +81,8 @@ class _Client(DjangoOAuth2App):
         """Request the access token. If that fails, retry with percent-encoded client credentials.
 
         Both forms are tried because only some providers decode the credentials as RFC 6749 §2.3.1
-        requires. Providers report wrong credentials with different error codes."""
+        requires. Every OAuth error except `invalid_grant` is retried, because providers report
+        wrong credentials with different codes."""
         plain = (self.client_id, self.client_secret)
         try:
             return super().fetch_access_token(redirect_uri, **options)

@@ -1,8 +1,11 @@
 """Signs users in to the console with OpenID Connect, using authlib.
 
-Each OpenID identity (issuer and subject) has its own account. The account's roles are updated from
-the user's groups at each sign-in. Only an admin links an existing account to an identity, because
-an equal name doesn't prove that it is the same person."""
+An identity is the provider's URL (issuer) together with the user's ID there (subject). Each
+identity has its own console account, whose roles are updated from the user's groups at each
+sign-in.
+
+An existing account is never linked to an identity automatically, because equal names don't prove
+that both belong to the same person. An admin must link them."""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ class NotAllowed(Exception):
 
 
 def _provider() -> ModuleType:
+    """Import the module `openid_provider`. Raises `Http404` if single sign-on isn't configured."""
     if not settings.OIDC_ISSUER:
         raise Http404("Single sign-on isn't configured.")
     from console.pages.accounts import openid_provider
@@ -90,6 +94,7 @@ def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) 
 
 
 def name_of(claims: Mapping[str, Any]) -> str:
+    """Choose an account name from the provider's claims, and cut it to the maximum length."""
     preferred = str(claims.get("preferred_username") or "").strip()
     name = preferred or claims.get("email") or claims["sub"]
     return Account.normalize_username(str(name))[:150].strip()

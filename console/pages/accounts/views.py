@@ -58,7 +58,8 @@ def sign_in(request: HttpRequest) -> HttpResponse:
 
 def start_session(request: HttpRequest, account: Account) -> None:
     if request.user == account:
-        # Change the session key, because `login` would keep it and so renew a stolen cookie.
+        # Change the session key. `login` keeps the key if the same account signs in again, which
+        # would extend the life of a stolen cookie.
         request.session.cycle_key()
     login(request, account)
     # Use a fixed date, because a maximum age would restart with every change of the session.

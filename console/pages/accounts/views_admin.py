@@ -87,6 +87,8 @@ def rename_account(request: HttpRequest, pk: int) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def link_account(request: HttpRequest, pk: int) -> HttpResponse:
+    """Switch an existing account to single sign-on, by linking it to a user of the OpenID
+    provider."""
     account = get_object_or_404(Account, pk=pk)
     requests = _link_requests().filter(account=account)
     if subject := request.GET.get("subject"):

@@ -1,4 +1,4 @@
-"""Forms for recipients and silences."""
+"""The forms that add a recipient of alerts, and that silence alerts for some time."""
 
 from __future__ import annotations
 
@@ -36,12 +36,15 @@ class RecipientForm(Form):
     )
 
     def clean_name(self) -> str:
+        """Raise `ValidationError` if another recipient has this name."""
         name: str = self.cleaned_data["name"]
         if NotificationTarget.objects.filter(name=name).exists():
             raise forms.ValidationError("A recipient with this name already exists.")
         return name
 
     def clean_address(self) -> str:
+        """Raise `ValidationError` if the URL is invalid or unsupported. Otherwise, also store a
+        description of its service in `cleaned_data`."""
         address: str = self.cleaned_data["address"]
         try:
             self.cleaned_data["service"] = describe(address)
@@ -69,7 +72,8 @@ class _RowForm(Form):
 
 
 def posted_row(request: HttpRequest, rows: QuerySet[M]) -> M:
-    """Return the row with the posted ID, or raise `Http404`."""
+    """Return the database row whose ID is in the posted field `id`. Raises `Http404` if `rows` has
+    no such row."""
     form = _RowForm.posted(request)
     row = rows.filter(pk=form.cleaned_data["id"]).first() if form.is_valid() else None
     if row is None:

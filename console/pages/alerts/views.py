@@ -1,4 +1,7 @@
-"""The list of alerts, and silences. People see the alerts of their clusters and of the console."""
+"""Views that list alerts, and start and end silences.
+
+A silence holds back the notifications for one alert, or for all alerts of a cluster, for a set
+time. An account sees the alerts of its clusters, and the alerts about the console itself."""
 
 from __future__ import annotations
 
@@ -97,7 +100,8 @@ def silence(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Who.SIGNED_IN, "POST")
 def end_silence(request: ConsoleRequest) -> HttpResponse:
-    """Delete a silence. Raises `Http404` or `PermissionDenied`."""
+    """Delete a silence. Raises `Http404` if it no longer exists, and `PermissionDenied` if the
+    account lacks the operator role."""
     ended = posted_row(request, Silence.objects.all())
     if not _has_role(request.user, ended.cluster, Role.OPERATOR):
         raise PermissionDenied("Ending a silence requires the operator role.")

@@ -1,4 +1,4 @@
-"""Recipients of alerts, and the delivery log."""
+"""Views that manage the recipients of alerts, such as webhooks, and list the messages to them."""
 
 from __future__ import annotations
 

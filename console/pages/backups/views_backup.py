@@ -1,4 +1,6 @@
-"""Opens a snapshot of Keydeck or etcd, and restores single keys from it."""
+"""Views that list the keys in a snapshot file of Keydeck or etcd, and restore single keys from it.
+
+A snapshot must be opened first: a background job reads the file and builds an index of its keys."""
 
 from __future__ import annotations
 
@@ -123,7 +125,7 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     with attempt(operation, **page_context("snapshots")):
         if request.method == "POST":
             return _restore_key(
-                request, saved, SeenForm.posted(request).checked()["base"], name, context
+                request, saved, SeenForm.posted(request).cleaned_or_raise()["base"], name, context
             )
         return _render_preview(request, saved, context)
 
@@ -137,6 +139,8 @@ def _read_saved_key(path: Path, key: bytes) -> Key | None:
 def _render_preview(
     request: ConsoleRequest, saved: Key, context: dict[str, Any], conflict: int | None = None
 ) -> HttpResponse:
+    """Show the difference between the current value and the snapshot's key `saved`. `conflict` is
+    set after a restore has failed because the key no longer had that mod revision."""
     current, newest = request.reader.key(saved.key)
     context |= {
         "now": current,
@@ -153,6 +157,8 @@ def _render_preview(
 def _restore_key(
     request: WriteRequest, saved: Key, base: int, file: str, context: dict[str, Any]
 ) -> HttpResponse:
+    """Write the value of `saved` if the key still has the mod revision `base`, which the user
+    saw."""
     put = restoring_put(request, saved, base)
     target = f"{show(saved.key)} from {file}"
     if put is None:

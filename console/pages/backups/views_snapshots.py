@@ -33,6 +33,7 @@ from console.web.forms import Form
 from console.web.layout import page_context
 
 SNAPSHOTS_SHOWN = 50
+# The style in which each state of a snapshot is shown.
 LEVELS = {"verified": "ok", "failed": "danger", "writing": "info", "removed": ""}
 
 
@@ -207,7 +208,7 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
 def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     """Stream a member's snapshot to the browser without storing it."""
     health = sampler.poll(request.cluster).health
-    member = snapshot_job.source(health, DownloadForm.posted(request).checked()["member"])
+    member = snapshot_job.source(health, DownloadForm.posted(request).cleaned_or_raise()["member"])
     if member is None:
         return plain(
             request, "Member not available", "The member isn't responding or doesn't exist.", 409

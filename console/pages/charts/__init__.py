@@ -1,4 +1,4 @@
 """The page with charts of a cluster's health over time.
 
-The views return series and events as JSON, which uPlot draws. Zooming requests the shorter period.
-"""
+The views put the measurements and events into the page as JSON, and the uPlot library draws them.
+When the user zooms in, the browser requests the data of the selected period."""

@@ -1,4 +1,7 @@
-"""Finds the events that are marked on the charts: outages, maintenance and leader changes."""
+"""Finds the events that are marked on the charts: outages, maintenance and leader changes.
+
+The period that a chart shows (`span`) is divided into time slots of equal length. A sample holds
+the measurements of one member in one slot."""
 
 from __future__ import annotations
 
@@ -57,7 +60,8 @@ def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
 
 
 def sample_events(samples: Sequence[SlotSample], span: Span, alerts: list[Event]) -> list[Event]:
-    """The outages that were too short for an alert, and the times without samples."""
+    """Return the events that only the samples show: periods without samples, and outages of a
+    member. An outage is left out if one of `alerts` started at about the same time."""
     names = {sample.member: sample.name for sample in samples if sample.is_up}
     outages = []
     for member, name in names.items():

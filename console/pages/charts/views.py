@@ -1,4 +1,8 @@
-"""Views that chart a cluster's recorded health. static/pages/charts.js draws the charts."""
+"""Views that chart a cluster's recorded health. static/pages/charts.js draws the charts.
+
+The console regularly stores the metrics of each member (samples). For a chart, the chosen period
+(`span`) is divided into time slots of equal length. Each slot becomes one point, computed from the
+highest values that were measured in it."""
 
 from __future__ import annotations
 
@@ -76,8 +80,8 @@ class Chart:
 
     @property
     def as_json(self) -> str:
-        """The data for charts.js. A limit far above all values would flatten the lines, so it is
-        left out."""
+        """The data for charts.js. A limit above four times the largest value is left out, because
+        scaling the axis to that limit would flatten the lines."""
         largest = max(line.largest for line in self.lines)
         lines = []
         for line in self.lines:
@@ -88,7 +92,8 @@ class Chart:
 
     @property
     def rows(self) -> list[tuple[int, list[str]]]:
-        """Evenly spaced table rows as (Unix time, a text for each line), the newest first."""
+        """The chart as a short table of evenly spaced points, newest first. Each row is (Unix time,
+        the formatted value of each of the chart's lines)."""
         slots = list(zip(*(line.points for line in self.lines), strict=True))
         stride = len(slots) // TABLE_ROWS + 1
         rows = []
@@ -123,7 +128,8 @@ def over_time_live(request: ConsoleRequest) -> HttpResponse:
 
 
 def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
-    """The charts of the cluster, or of the member with this hexadecimal ID."""
+    """Return the template context for the cluster's charts, in the period that the URL selects.
+    With `member` (a hexadecimal ID), the charts show only that member."""
     cluster = request.cluster
     form = PeriodForm(request, request.GET)
     now = int(time())
@@ -142,12 +148,12 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     events.sort(key=lambda event: -event.first)
     size = series.max_over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
     quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
-    recorded = with_stored_user(cluster) if cluster.is_monitored else cluster
-    latest = None if "embedded" in request.GET else sampler.latest(recorded)
-    change_ages = [now - event.first for event in events if event.kind == "leader"]
+    sampled_cluster = with_stored_user(cluster) if cluster.is_monitored else cluster
+    latest = None if "embedded" in request.GET else sampler.latest(sampled_cluster)
+    leader_change_ages = [now - event.first for event in events if event.kind == "leader"]
     findings = [
         *(latest.health.problems if latest else ()),
-        *series.trend_findings(size, quota, change_ages),
+        *series.trend_findings(size, quota, leader_change_ages),
     ]
     if member:
         charts = member_charts([sample for sample in slot_samples if sample.member == member], span)
@@ -205,6 +211,9 @@ def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
 
 
 def charts_of(slot_samples: list[SlotSample], span: Span, size: Line, quota: int) -> list[Chart]:
+    """The charts of the whole cluster. `size` is the size of the largest database file over time,
+    and `quota` is its limit in bytes."""
+
     def by_member(field: str) -> list[Line]:
         return series.by_member(slot_samples, span, lambda sample: getattr(sample, field))
 

@@ -32,6 +32,7 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
     tls_key = forms.CharField(required=False, label="Client key (PEM)")
     forget_secrets = forms.BooleanField(required=False)
     is_replaced = forms.BooleanField(required=False)
+    """Confirms that another cluster now runs at the endpoints. Clears the stored cluster ID."""
     test = forms.BooleanField(required=False)
 
     class Meta:
@@ -72,32 +73,35 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         self._stored = copy(self.instance)
 
     def clean_endpoints(self) -> str:
-        checked = []
+        """Return one URL per line. Raises `ValidationError` if an endpoint is invalid, or if
+        http:// and https:// are mixed."""
+        endpoints = []
         has_tls = any(self[name].data for name in ("tls_ca", "tls_certificate", "tls_server_name"))
         for text in self.cleaned_data["endpoints"].replace(",", " ").split():
             try:
-                checked.append(check_endpoint(text, prefers_tls=has_tls))
+                endpoints.append(check_endpoint(text, prefers_tls=has_tls))
             except ValueError as error:
                 raise forms.ValidationError(str(error)) from None
-        if len({text.startswith("https://") for text in checked}) > 1:
+        if len({text.startswith("https://") for text in endpoints}) > 1:
             raise forms.ValidationError(
                 "Use the same scheme for all endpoints: http:// or https://."
             )
-        return "\n".join(dict.fromkeys(checked))
+        return "\n".join(dict.fromkeys(endpoints))
 
     def clean_colour(self) -> str:
         default_colour = ENVIRONMENT_COLOURS.get(self.cleaned_data.get("environment", ""), "teal")
         return self.cleaned_data["colour"] or default_colour
 
     def clean_name(self) -> str:
-        """Reject names with invisible or misleading characters, because users type the name to
-        confirm dangerous actions."""
+        """Raise `ValidationError` if the name has invisible or misleading characters. Users must be
+        able to type the name, to confirm dangerous actions."""
         name: str = self.cleaned_data["name"]
         if show(name.encode()) != name.replace("\\", "\\\\"):
             raise forms.ValidationError("Remove the invisible characters from this name.")
         return name
 
     def clean_tls_server_name(self) -> str:
+        """Raise `ValidationError` if the name can't be encoded as a host name."""
         name: str = self.cleaned_data["tls_server_name"]
         try:
             name.encode("idna")

@@ -1,4 +1,7 @@
-"""The start page, the list of clusters, and the administration of connections."""
+"""The start page, the list of clusters, and the administration of connections.
+
+A connection is the console's stored settings for one cluster, such as its endpoints and credentials
+(the model `Cluster`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sign-in and sign-out with a personal etcd user, for connections that require it."""
+"""Views for signing in to a cluster with a personal etcd user, and for signing out.
+
+A cluster connection with `asks_sign_in` requires this in addition to the console's sign-in, so that
+each person has the permissions of their own etcd user."""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         return _render_form(form, next_url, "", form.status)
     name = form.cleaned_data["user"]
     # Throttle attempts, so that the console can't be used to guess passwords. They are counted per
-    # console account, so that one account can't lock out the others.
+    # console account, so that one account can't lock out other accounts.
     try:
         attempt = sign_in_attempts.begin(
             f"etcd:{cluster.pk}:{name}"[:150], f"account:{request.user.pk}", is_known=True

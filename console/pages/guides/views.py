@@ -32,17 +32,18 @@ def guide(request: HttpRequest, topic: str) -> HttpResponse:
     path = guides.topics().get(topic)
     if path is None:
         raise Http404("There is no such guide.")
-    whole, *parts = _outline(guides.sections(path))
+    whole_guide, *parts = _outline(guides.sections(path))
     context = {
-        "title": whole.title,
-        "crumbs": [("Guides", "guides"), (whole.title, None)],
-        "html": to_html(whole.text),
+        "title": whole_guide.title,
+        "crumbs": [("Guides", "guides"), (whole_guide.title, None)],
+        "html": to_html(whole_guide.text),
         "parts": parts,
     }
     return render(request, "guides/guide.html", context)
 
 
 def _outline(sections: list[guides.Section]) -> list[guides.Section]:
+    """Keep the section for the whole guide (`#`) and its main sections (`##`)."""
     return [section for section in sections if section.level <= 2]
 
 
@@ -54,7 +55,7 @@ def to_html(text: str) -> SafeString:
         if token.type == "heading_open":
             token.attrSet("id", guides.anchor_of(following.content))
         if "right" in str(token.attrs.pop("style", "")):
-            token.attrSet("class", "n")
+            token.attrSet("class", "n")  # the CSS class of right-aligned numbers
         if token.type == "th_open" and not following.content:
             token.attrSet("aria-hidden", "true")
         if token.children:

@@ -1,8 +1,11 @@
-"""Decides how far back a page replays the history, and offers to search the rest.
+"""Decides how much of the history a page reads, and offers to search the older part.
 
-Replaying old revisions delays etcd's writes (kvserver/admin/history/replay_limit.py). So on etcd,
-the user must press the button in history/_older.html, which adds the parameter `older`. On Keydeck,
-the search starts automatically if the first page is empty.
+Past changes are read by replaying them, that is, with a watch that starts at an old revision. A
+long replay delays etcd's writes (kvserver/admin/history/replay_limit.py), so a page first reads
+only recent revisions. The search of the older history starts:
+
+- on etcd, when the user presses the button in history/_older.html (URL parameter `older`);
+- on Keydeck, also automatically if the first page is empty.
 
 Each request searches for a few seconds, and the browser sends requests until a change is found.
 Leaving the page therefore ends the search."""
@@ -19,8 +22,9 @@ from console.web.key_urls import Pairs, pairs_url
 class OlderSearch:
     """The state of a search that goes backwards through the older history.
 
-    `unread` is the newest revision that hasn't been searched yet, and `percent` is the share of the
-    history after it. `fields` are the query parameters of the next request."""
+    `unread` is the newest revision that hasn't been searched yet. `percent` is the progress: how
+    much of the history is newer than `unread`. `fields` are the query parameters of the next
+    request."""
 
     unread: int
     percent: int

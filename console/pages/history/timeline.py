@@ -1,4 +1,7 @@
-"""The timeline of a range: its newest changes, with filters for author, time and keys."""
+"""Builds the History page's list of changes in a key range, filtered by author, time and key.
+
+An entry (`TimelineEntry`) holds the changes of one revision. Entries that change the same key or
+folder repeatedly are combined into one row, which is called folding (`Fold`)."""
 
 from __future__ import annotations
 
@@ -74,12 +77,12 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
             entries = [
                 entry for entry in entries if changes[entry.revision].author.casefold() == author
             ]
-        if left_over := folded.extend(with_previous(request.reader, entries)):
-            search.unread = left_over
+        if next_page_revision := folded.extend(with_previous(request.reader, entries)):
+            search.unread = next_page_revision
             break
     rows = _rows(request.cluster, sorted(folded.rows, key=lambda row: row.has_only_heartbeats))
     authors.update(row.change.author for row in rows)
-    any_time = query_pairs(request, "since", "until", "at", "older")
+    params_without_period = query_pairs(request, "since", "until", "at", "older")
     return {
         **search.context(has_found=bool(rows)),
         **change_filter.context(request.path, query_pairs(request)),
@@ -88,16 +91,18 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
         "has_unknown_authors": "" in authors,
         "is_filtered": any(request.GET.get(name) for name in FILTERS),
         "periods": [
-            (label, pairs_url(request.path, [*any_time, ("since", text)]), text)
+            (label, pairs_url(request.path, [*params_without_period, ("since", text)]), text)
             for text, label in PERIODS
         ],
     }
 
 
 class Search:
-    """Reads the history of a range for one request, backwards from `position` (0: the newest).
+    """Reads the history of a range for one request, backwards from the revision `position` (0: the
+    newest).
 
-    The URL's `since` and `until` limit the search. Raises `BadFilter` or `ClusterError`."""
+    The URL's `since` and `until` limit the search. Raises `BadFilter` if either is invalid, and
+    `ClusterError` if a read fails."""
 
     def __init__(self, request: ConsoleRequest, keys: KeyRange, position: int) -> None:
         self._request = request

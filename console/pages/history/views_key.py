@@ -21,11 +21,14 @@ from console.web.key_urls import key_of, key_url, number_of
 from kvserver.client.key_ranges import one_key
 
 SEARCH_REVISIONS_MIN = 50_000
-"""How many revisions the search for a key's deletion reads first. Each step doubles the total."""
+"""How many revisions one request searches at first to find out when a key was deleted. Each further
+request doubles the number of revisions searched so far."""
 
 
 @allow(Role.VIEWER)
 def key_history(request: ConsoleRequest) -> HttpResponse:
+    """List a key's versions, backwards from the revision in the URL parameter `at`. If the URL has
+    two revisions `a` and `b`, also compare their values."""
     name = key_of(request)
     revisions = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
     page = key_tab_context(request, name, "history")
@@ -69,7 +72,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
 def _neighbour_urls(
     name: bytes, request: ConsoleRequest, rows: list[Version], revision: int
 ) -> dict[str, Any]:
-    """Return the URLs of the changes before and after `revision`, for the shortcuts `[` and `]`."""
+    """Return the URLs of the changes before and after `revision`, for the hotkeys `[` and `]`."""
     index = next((n for n, row in enumerate(rows) if row.revision == revision), None)
     if index is None:
         return {}

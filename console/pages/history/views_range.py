@@ -87,8 +87,8 @@ def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
 
 @dataclass(frozen=True, slots=True)
 class DeletedKey:
-    """A key that was deleted and has not been created again. `last` is a revision at which it
-    existed."""
+    """A key that was deleted and has not been created again. `last` is the last revision at which
+    the key existed."""
 
     event: Event
 
@@ -124,10 +124,10 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
         for recreated in filter(None, current):
             del deleted[recreated.key]
     counts = Counter(event.revision for event in deleted.values())
-    groups = [entry for entry in entries if counts[entry.revision] > 1]
+    bulk_deletions = [entry for entry in entries if counts[entry.revision] > 1]
     return search.context(has_found=bool(deleted)) | {
         "gone": [DeletedKey(event) for event in deleted.values()],
-        "deletions": rows_of(request.cluster, groups[:DELETIONS_SHOWN], only_deleted="on"),
+        "deletions": rows_of(request.cluster, bulk_deletions[:DELETIONS_SHOWN], only_deleted="on"),
         "changes": changes_of(request.cluster, deleted.values()),
         "dropped": sum(entry.kinds["delete"] - len(entry.deletions) for entry in entries),
     }

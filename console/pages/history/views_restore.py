@@ -33,7 +33,7 @@ def restore_key(request: WriteRequest) -> HttpResponse:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":
             return _render_preview(request, old, page)
-        return _restore(request, old, SeenForm.posted(request).checked()["base"], page)
+        return _restore(request, old, SeenForm.posted(request).cleaned_or_raise()["base"], page)
 
 
 def _render_preview(
@@ -65,6 +65,7 @@ def _may_attach(lease: LeaseTime | None, current: Key | None) -> bool:
 
 
 def _restore(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
+    """Write the value of `old` if the key still has the mod_revision `base`, which the user saw."""
     put = restoring_put(request, old, base)
     if put is None:
         return _render_preview(request, old, page)

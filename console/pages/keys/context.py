@@ -18,7 +18,7 @@ from console.web.key_urls import path_parts, query_url
 from console.web.layout import page_context
 
 SEPARATORS = ("/", ":", ".", "none")
-"""The folder separators that the key browser's menu offers. A URL may specify any other."""
+"""The folder separators that the key browser's menu offers. A URL may name any separator."""
 
 
 def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
@@ -35,9 +35,11 @@ def usual_options(request: ConsoleRequest) -> ViewOptions:
 
 
 def keep_separator(request: ConsoleRequest, view_options: ViewOptions) -> HttpResponse | None:
-    """Save the URL's separator in the session, or return a redirect that adds the saved separator.
+    """Remember the user's folder separator from one page to the next.
 
-    With the separator in its URL, an open page isn't affected by a choice in another tab."""
+    If the URL has a separator, save it in the session. Otherwise, if the saved separator isn't the
+    default, return a redirect that adds it to the URL. That way, an open page isn't affected by a
+    later choice in another browser tab."""
     usual = usual_options(request)
     if request.htmx or usual.separator == view_options.separator:
         return None

@@ -86,7 +86,9 @@ class DraftForm(LeaseChoiceForm):
     format = forms.CharField(required=False, widget=forms.HiddenInput)
     """The format in which the editor shows and checks the value."""
     step = forms.CharField(required=False)
+    """The next step of an edit: "edit" shows the editor, "put" writes, anything else reviews."""
     anyway = forms.BooleanField(required=False)
+    """Create the key although its value has a problem, such as a syntax error."""
 
     def __init__(self, *args: Any, key: bytes = b"", **options: Any) -> None:
         super().__init__(*args, **options)
@@ -95,10 +97,12 @@ class DraftForm(LeaseChoiceForm):
             self.initial["key"] = show(key)
 
     def rebased(self, theirs: Key | None) -> Draft:
-        """Return the draft for a key that has changed to `theirs`, and update the form's input.
+        """Return the draft after a conflict, and update the form's input to match.
 
-        With "keep", the user meant the lease that the key had when the edit began. If the lease
-        has changed since, "keep" becomes "attach" or "detach", which restores the earlier state."""
+        `theirs` is the key as another client has written it, or None if it was deleted. By choosing
+        "keep", the user meant the lease that the key had when the edit began. If `theirs` has a
+        different lease, the choice becomes "attach" for the original lease, or "detach" if the key
+        had no lease."""
         draft = self.draft()
         held = self.cleaned_data["held_lease"] or 0
         their_lease = theirs.lease if theirs else 0
@@ -117,6 +121,8 @@ class DraftForm(LeaseChoiceForm):
 
 
 class CheckForm(Form):
+    """A value that the editor sends for a syntax check."""
+
     format = forms.CharField()
     value = forms.Field()
 
@@ -134,6 +140,7 @@ class CopyForm(LeaseChoiceForm):
     )
 
     def clean_new(self) -> bytes:
+        """Raise `ValidationError` if the new name equals the current name."""
         new: bytes = self.cleaned_data["new"]
         if new == self.initial["new"]:
             raise forms.ValidationError("Enter a different name.")

@@ -1,7 +1,8 @@
-"""Reads the tree pane: the folders above a prefix, and one level below it.
+"""Reads the folder tree that the key browser shows next to the list of keys.
 
-The browser then requests the other open levels one by one (static/pages/keys.js).
-"""
+A folder is a key prefix that ends with the separator, such as `/app/`. One request reads a folder's
+parents and its direct children (a `Branch`). The browser then requests every other expanded folder
+separately (static/pages/keys.js)."""
 
 from __future__ import annotations
 
@@ -37,7 +38,8 @@ class Tree:
     """The key tree as displayed: the contents of one folder, and that folder's parents.
 
     `above` lists the parents, outermost first. `left_out` is the number of parents omitted because
-    there are too many. `failure` is the error if the folder couldn't be read."""
+    there are too many. `failure` is the error if the folder couldn't be read. `rest_url` loads
+    more children if `branch` is incomplete."""
 
     above: tuple[Node, ...]
     left_out: int
@@ -63,6 +65,8 @@ def read_tree(
     nodes_max: int = NODES_MAX,
 ) -> Tree:
     """Read the key tree at `prefix`: its parent folders, and its children from the key `start` on.
+
+    `pin` is the revision to read at, unless `view_options` has a revision.
 
     This takes at most tree.CALLS_MAX + DEPTH_MAX requests, regardless of the number of keys.
     """

@@ -53,7 +53,8 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
             return plain(request, "This form is incomplete", "Reload the page and try again.", 400)
         return _apply(request, original, form.cleaned_data, page)
     except ClusterError as error:
-        if error.code == "NOT_FOUND" and form["choice"].value() == "attach":  # spec/kv.md P2
+        # A put fails with NOT_FOUND if its lease doesn't exist (spec/kv.md P2).
+        if error.code == "NOT_FOUND" and form["choice"].value() == "attach":
             form.add_error("lease", NO_SUCH_LEASE)
             return render(request, "keys/copy.html", page, status=422)
         if request.method == "POST" and "found" in page:

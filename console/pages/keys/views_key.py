@@ -42,7 +42,7 @@ def key(request: ConsoleRequest) -> HttpResponse:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         stored, newest = reader.key(name, view_options.revision)
-    if request.htmx.target == "peek":
+    if request.htmx.target == "peek":  # the preview of a value in the key browser
         value = _value_context(request, stored) if stored else {}
         return render(request, "keys/_peek.html", page | value)
     page |= {
@@ -58,10 +58,11 @@ def key(request: ConsoleRequest) -> HttpResponse:
     }
     if request.role >= Role.EDITOR and not request.cluster.is_read_only:
         page |= write_limits(request.reader, span_of(name, b""))
+    is_automatic_refresh = bool(request.headers.get("X-Refresh"))
     if stored is None:
-        status = 200 if request.headers.get("X-Refresh") else 404
+        status = 200 if is_automatic_refresh else 404
         return render(request, "keys/absent.html", page, status=status)
-    if not request.headers.get("X-Refresh"):
+    if not is_automatic_refresh:
         remember(request.user, request.cluster, name)
     page["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)
     return render(request, "keys/key.html", {**page, **_value_context(request, stored)})

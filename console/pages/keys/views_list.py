@@ -1,7 +1,7 @@
 """The key browser page, which shows a folder tree next to a paginated list of keys.
 
-The tree and the list show the same revision. Every page of the list follows new writes, unless its
-URL names a revision."""
+The tree and the list show the same revision. An open page updates when keys change, unless its URL
+names a revision."""
 
 from __future__ import annotations
 
@@ -75,7 +75,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
             context["live_key"] = first_root.span.start or page.range.start
         if roots:
             context |= _tree_context(request, view_options, prefix, start, page.revision)
-        # If the user may only read some ranges, they are listed as starting points.
+        # `roots` are the ranges that the etcd user may read. The top-level page links to them,
+        # so it doesn't count as an error.
         status = 200 if roots and not prefix else _error_status(request, 403)
         return render(request, "keys/list.html", context, status=status)
     except ClusterError as error:

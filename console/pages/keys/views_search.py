@@ -1,4 +1,7 @@
-"""Searches the keys below a prefix at one revision, in steps that report their progress."""
+"""The page that searches the names or values of the keys under a prefix.
+
+A search scans the keys at one revision, which can take long. So each request scans only some of
+them (one step), and its response has the progress and the URL of the next step."""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
         return render(request, "keys/search.html", page)
     if in_values:
         _audit_value_search(request, page["range"], wanted.needle)
-    operation = f"Searching the keys {show(prefix)} after {wanted.progress.scanned} of them"
+    operation = f"Searching the keys {show(prefix)} ({wanted.progress.scanned} scanned so far)"
     newest_url = list_url(request.cluster, prefix, view_options=view_options.at(0))
     with attempt(operation, newest_url=newest_url, section=page["section"], crumbs=page["crumbs"]):
         step = wanted.step(request.reader, range(skip, skip + PAGE_KEYS))
@@ -104,8 +107,8 @@ def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
 def _audit_value_search(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
     """Add a search in values to the audit log, once for all its steps.
 
-    Even a masked match reveals something about a secret. The search text isn't stored, because it
-    may itself be a secret."""
+    The search is audited because a match reveals something about a secret, even if the value is
+    masked. The search text isn't stored, because it may itself be a secret."""
     digest = hashlib.sha256(repr((request.cluster.pk, keys, needle)).encode()).hexdigest()
     if not request.GET.get("after") or request.session.get("searched") != digest:
         note_read(request, "search values", describe_range(keys))

@@ -1,4 +1,4 @@
-"""The views that keep the key browser up to date: the tree, its branches, and revisions."""
+"""Views that an open key browser calls to load its folder tree and to detect changes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Views that create, edit and delete one key, and undo such a change.
 
-Each write is a transaction that checks the key's mod_revision. If someone else has changed the key
-meanwhile, nothing is written and a conflict page shows both changes."""
+Each write is a transaction that checks whether the key still has the mod_revision that the user saw
+(`base`, or 0 for a new key). If another client has changed the key meanwhile, nothing is written. A
+conflict page then shows that client's version ("theirs") and the user's ("yours")."""
 
 from __future__ import annotations
 
@@ -139,7 +140,7 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
         lease = new_lease(request, draft.lasts_seconds) if draft.lasts_seconds else draft.lease
         written = put_key(request, action, draft.put(lease), base=draft.base)
     except ClusterError as error:
-        if error.code == "NOT_FOUND" and draft.lease:  # spec/kv.md P2: nothing was written
+        if error.code == "NOT_FOUND" and draft.lease:  # no such lease (spec/kv.md P2)
             page["form"].add_error("lease", NO_SUCH_LEASE)
             return render(request, FORM_TEMPLATE, page, status=422)
         # Resubmitting is safe, because the put checks the key's original mod_revision.
@@ -219,7 +220,7 @@ def delete_key(request: WriteRequest) -> HttpResponse:
     name = key_of(request)
     page = key_context(name, usual_options(request))
     if request.method == "POST":
-        return _delete(request, name, SeenForm.posted(request).checked()["base"], page)
+        return _delete(request, name, SeenForm.posted(request).cleaned_or_raise()["base"], page)
     with attempt(f"Reading the key {show(name)}", **page):
         current, _ = request.reader.key(name)
     if current is None:
@@ -263,7 +264,7 @@ def undo_put(request: WriteRequest) -> HttpResponse:
         )
         return redirect(key_url(request.cluster, name))
     except ClusterError as error:
-        if error.code == "NOT_FOUND":  # spec/kv.md P2
+        if error.code == "NOT_FOUND":  # a put fails if its lease is missing (spec/kv.md P2)
             messages.error(request, f"{show(name)}: its lease has ended, so nothing was undone.")
             return redirect(key_url(request.cluster, name))
         return cluster_error(request, error, f"Undoing the write to {show(name)}", **page)

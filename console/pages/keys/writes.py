@@ -1,4 +1,7 @@
-"""Puts or deletes one key if it is unchanged, records that in the audit log, and offers an undo."""
+"""Helpers for the views that write or delete one key.
+
+A write succeeds only if the key still has the mod_revision that the user saw (`base`, or 0 if the
+key didn't exist). Each write is recorded in the audit log under the name `action`."""
 
 from __future__ import annotations
 
@@ -64,8 +67,9 @@ def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) 
 
 
 def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
-    """Return the `Put` that restores `old`, or None if the user must first choose a lease."""
-    choice = RestoreForm.posted(request).checked()["lease"]
+    """Return the `Put` that restores the key version `old`, with the lease that the posted form
+    chooses. Returns None if the user must first make that choice."""
+    choice = RestoreForm.posted(request).cleaned_or_raise()["lease"]
     leased = Leased({"old": Leased.ATTACH, "none": Leased.PERMANENT}.get(choice, Leased.SKIP))
     # Assume that the old lease exists. If it has ended, the cluster rejects the put.
     change = leased.change(old.key, old.value or b"", old.lease, base, lambda _lease: True)

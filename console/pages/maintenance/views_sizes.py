@@ -67,7 +67,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
 
 
 def _start_scan(request: ConsoleRequest) -> HttpResponse:
-    result = {"is_for_compaction": ScanForm.posted(request).checked()["for_compaction"]}
+    result = {"is_for_compaction": ScanForm.posted(request).cleaned_or_raise()["for_compaction"]}
     try:
         job = worker.create(request, Job.Kind.SIZES, stages(), result=result)
     except worker.Busy:

@@ -57,7 +57,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
 @allow(Role.VIEWER, "POST")
 def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
     """Export the selected keys as NDJSON."""
-    given = ExportForm.posted(request).checked()
+    given = ExportForm.posted(request).cleaned_or_raise()
     reader = request.reader
     keys = given["key"]
     ranges = [one_key(key) for key in keys]

@@ -160,7 +160,7 @@ def preview(request: WriteRequest, token: str) -> HttpResponse:
 
 def _apply(request: WriteRequest, plan: Plan) -> HttpResponse:
     """Write the selected keys, or show the preview again with an error message."""
-    selection = SelectionForm.posted(request).checked()
+    selection = SelectionForm.posted(request).cleaned_or_raise()
     plan.tick(selection["listed"], selection["ticked"])
     if not _count_selected(plan):
         return _render(request, plan, 422, problem="Select at least one key.")
@@ -196,7 +196,7 @@ def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
     Raises `Http404` or `Expired`."""
     with _own_plan(request, token) as plan:
         form = SelectionForm.posted(request)
-        selection = form.checked()
+        selection = form.cleaned_or_raise()
         plan.tick(selection["listed"], selection["ticked"])
         if request.htmx:  # a checkbox has changed, so only the summary needs an update
             row_filter, _ = _filter_and_page(request)
@@ -220,7 +220,7 @@ def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
 
 def _filter_and_page(request: ConsoleRequest) -> tuple[Filter, int]:
     """Read the row filter and the page number from the URL."""
-    query = ViewForm(request, request.GET).checked()
+    query = ViewForm(request, request.GET).cleaned_or_raise()
     row_filter = Filter(query["text"], query["kind"], query["caution"])
     return row_filter, query["page"] or 1
 

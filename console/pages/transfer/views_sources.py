@@ -120,7 +120,7 @@ def _preview_move(request: ConsoleRequest, prefix: bytes, target: bytes) -> Http
 
 @allow(Role.EDITOR, "GET", "POST")
 def delete_keys(request: ConsoleRequest) -> HttpResponse:
-    given = DeleteForm.previewed(request).checked()
+    given = DeleteForm.previewed(request).cleaned_or_raise()
     if keys := given["key"]:
         title = "Delete the selected keys"
         listed = {"keys": [show(key) for key in keys]}
@@ -135,7 +135,7 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.EDITOR)
 def restore_previous(request: ConsoleRequest) -> HttpResponse:
     """Preview undoing one revision, which returns the keys it changed to their previous state."""
-    given = PreviousForm(request, request.GET).checked()
+    given = PreviousForm(request, request.GET).cleaned_or_raise()
     title = f"Restore keys to before revision {given['revision']}"
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
     folder = show(common_folder(given["start"], given["end"]))
