@@ -20,8 +20,8 @@ def path_of(account_id: int | None, token: str) -> Path:
 def create(path: Path) -> None:
     """Create an empty upload. If its account has too many, delete the least recently used."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    others = _newest_first(other for other in path.parent.iterdir() if other != path)
-    for _, other in others[UPLOADS_PER_ACCOUNT_MAX - 1 :]:
+    other_uploads = _newest_first(other for other in path.parent.iterdir() if other != path)
+    for _, other in other_uploads[UPLOADS_PER_ACCOUNT_MAX - 1 :]:
         other.unlink(missing_ok=True)
     path.touch(mode=0o600)
 

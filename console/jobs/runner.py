@@ -76,7 +76,10 @@ def _run_in_thread(job: Job) -> None:
 def execute(
     pk: int, dependencies: Any = None, credentials: PersonalCredentials | None = None
 ) -> None:
-    """Run the job with the primary key `pk` in the calling thread."""
+    """Run the job with the primary key `pk` in the calling thread.
+
+    Tests pass `dependencies` to replace the job's access to the cluster. `credentials` are the
+    personal etcd credentials of the user who started the job."""
     job = Job.objects.select_related("cluster", "account").get(pk=pk)
     job.cluster.credentials = credentials
     WORKERS[job.kind](job, dependencies).run()

@@ -1,9 +1,9 @@
 """Periodic tasks: scheduled snapshots, cleanup after interrupted jobs, and expiry of uploads.
 
-They run in the process that holds the background lease. A schedule's `next_at` is advanced with a
-conditional UPDATE, so a snapshot starts once even while another process takes over the lease. A
-missed snapshot is taken immediately.
-"""
+The console can have several processes, but only one runs these tasks: the holder of the background
+lease, a lock in the console's database. While the lease passes to another process, both might start
+the same snapshot. To prevent this, a process first claims the snapshot by advancing the schedule's
+`next_at` with a conditional UPDATE. A missed snapshot is taken immediately."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def scheduler() -> Ticker:
     """Return the periodic task that starts scheduled snapshots and deletes expired files."""
 
     def run_tasks() -> None:
-        # After a database outage, running jobs need time to record a heartbeat again.
+        # Don't mark jobs right after getting the lease: after a database outage, running jobs
+        # need time to record a heartbeat again.
         if lease.held_seconds > 3 * worker.HEARTBEAT_SECONDS:
             worker.mark_interrupted(older_than_seconds=worker.SILENT_SECONDS_MAX)
         snapshot_job.discard_unfinished()
@@ -65,17 +66,17 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
     at = at or now()
     started = []
     for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=at):
-        following = at + timedelta(minutes=schedule.every_minutes)
+        next_at = at + timedelta(minutes=schedule.every_minutes)
         unchanged = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at)
-        is_claimed = unchanged.update(next_at=following)
+        is_claimed = unchanged.update(next_at=next_at)
         if not is_claimed:
             continue
         try:
             cluster = with_stored_user(schedule.cluster)
             started.append(start_snapshot(cluster, None, is_scheduled=True))
         except worker.Busy:
-            again = at + timedelta(seconds=BUSY_RETRY_SECONDS)
-            SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)
+            retry_at = at + timedelta(seconds=BUSY_RETRY_SECONDS)
+            SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=retry_at)
     return started
 
 

@@ -1,10 +1,12 @@
-"""Creates and runs jobs. A job is a database row, run by a thread of the process that created it.
+"""Creates and runs jobs: actions that take too long for an HTTP request, such as a defragmentation.
 
-The thread saves the row before and after each step. Between steps it checks whether the job was
-aborted and whether the account still has permission. The process records heartbeats (runner.py); a
-job without them is marked as interrupted, and the outcome of its current step as unknown. A thread
-that finds its job marked that way stops.
-"""
+A job is a database row with a list of steps. A thread of the process that created the job runs the
+steps, and saves the row before and after each step. Between steps, the thread checks whether the
+job was aborted and whether the account still has permission.
+
+The process may crash, so it regularly writes a heartbeat time to the row (runner.py). A job without
+a recent heartbeat is marked as interrupted. If its thread is still running, the thread stops when
+it next saves the row."""
 
 from __future__ import annotations
 
@@ -75,7 +77,8 @@ class Busy(Exception):
 
 
 def create(request: Any, kind: str, steps: list[JobStep], **fields: Any) -> Job:
-    """Create a job for the cluster, account and address of a request. Raises `Busy`."""
+    """Create a job for the cluster, account and address of a request. Raises `Busy` if a
+    conflicting job is running on the cluster."""
     address = client_address(request)
     return create_for(request.cluster, request.user, kind, steps, address=address, **fields)
 
@@ -83,7 +86,8 @@ def create(request: Any, kind: str, steps: list[JobStep], **fields: Any) -> Job:
 def create_for(
     cluster: Cluster, account: Account | None, kind: str, steps: list[JobStep], **fields: Any
 ) -> Job:
-    """Create the row of a new job. `fields` are passed to `Job`. Raises `Busy`."""
+    """Create the row of a new job. `fields` are passed to `Job`. Raises `Busy` if a conflicting job
+    is running on the cluster."""
     try:
         with transaction.atomic():
             return Job.objects.create(
@@ -101,7 +105,8 @@ def create_for(
 
 
 def stage(name: str, identity: str) -> JobStep:
-    """Create a pending job step with a progress counter."""
+    """Create a job step that hasn't started. `identity` is its ID. `name` is its title on the job's
+    page, and is stored as "member" even if the step isn't about a member."""
     return {
         "id": identity,
         "member": name,
@@ -116,7 +121,9 @@ def stage(name: str, identity: str) -> JobStep:
 
 
 def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None = None) -> int:
-    """Mark running jobs without a recent heartbeat as interrupted, and return their number."""
+    """Mark running jobs without a recent heartbeat as interrupted, and return their number.
+
+    If `among` is given, only the jobs with these primary keys are considered."""
     limit = now() - timedelta(seconds=older_than_seconds)
     silent = Job.objects.filter(state=Job.State.RUNNING, heartbeat_at__lte=limit)
     if among is not None:
@@ -141,6 +148,7 @@ def _unfinished(job: Job) -> tuple[str, str]:
 
 
 def close(job: Job, state: str, detail: str) -> None:
+    """Save the final `state` of a job, unless the job has already ended."""
     for step in job.steps:
         if step["state"] in {"waiting", "blocked"}:
             step["state"] = "not run"
@@ -184,7 +192,7 @@ class Worker:
         close(self.job, state, detail)
 
     def work(self) -> str:
-        """Do the job and return a note for its page. Raises `Stopped`."""
+        """Do the job and return a note for its page. Raises `Stopped` to end the job early."""
         raise NotImplementedError
 
     def check_allowed(self) -> None:

@@ -21,7 +21,7 @@ class Caution(IntFlag):
     """The reasons to leave a key alone unless the user selects it."""
 
     NEIGHBOUR = 1
-    """The key matches the prefix, but is in another folder."""
+    """The key matches the prefix, but is in another folder, like /prod-eu/a for /prod."""
     CHANGED = 2
     """The key was written again after the change that is being undone, or after an earlier
     preview."""
@@ -61,6 +61,7 @@ class Difference:
 
     @property
     def is_permanent_put(self) -> bool:
+        """Whether this is a put, not a move, that leaves the key without a lease."""
         return self.kind in ("create", "change") and not (
             self.change.lease or self.change.keeps_lease
         )
@@ -92,7 +93,7 @@ def difference(
         return deletion.with_caution(Caution.LEASED, when=now.lease)
     base = now.mod_revision if now else 0
     change = Leased.ATTACH.change(wanted.key, wanted.value or b"", wanted.lease, base, may_attach)
-    if change is None:
+    if change is None:  # the key is new, and its lease can't be used
         return Difference(Change(wanted.key, 0, wanted.value or b""), Caution.PERMANENT)
     lease_now = now.lease if now else 0
     if restores and lease_now and not wanted.lease:
@@ -113,16 +114,16 @@ def move(key: Key, name: bytes, taken: Key | None) -> Difference:
     return moved.with_caution(Caution.LEASED, when=is_leased)
 
 
-def leaving(
+def with_old_key_restored(
     moved: Difference, previous: Key | KeyFileEntry | None, may_attach: Callable[[int], bool]
 ) -> Difference:
     """Change the move `moved` so that it writes `previous` to the old key instead of deleting that
     key. If `previous` is None, the move is returned unchanged."""
-    left = difference(previous, None, may_attach)
-    if not left or not moved.origin:
+    restoring = difference(previous, None, may_attach)
+    if not restoring or not moved.origin:
         return moved
-    origin = replace(left.change, base=moved.origin.base)
-    return Difference(moved.change, moved.cautions | left.cautions, origin)
+    origin = replace(restoring.change, base=moved.origin.base)
+    return Difference(moved.change, moved.cautions | restoring.cautions, origin)
 
 
 def effect(counts: Mapping[str, int], *, is_past: bool = False) -> str:

@@ -1,4 +1,7 @@
-"""Runs the continuous backups in the process that holds the background lease."""
+"""Starts and stops the continuous backups that users have turned on in the console.
+
+The console can have several processes, but each backup must run only once. All backups therefore
+run in the process that holds the background lease, a lock in the console's database."""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 2.0
 
-Version = tuple[int, datetime, int]
+SettingsVersion = tuple[int, datetime, int]
 """A connection's ID, the time of its last change, and the days to keep. If any of these changes,
 the runner is replaced."""
 
@@ -26,7 +29,7 @@ class ContinuousBackups(Ticker):
 
     def __init__(self) -> None:
         super().__init__("continuous backups", lambda: TICK_SECONDS, self.update)
-        self._runners: dict[Version, ConnectionRunner] = {}
+        self._runners: dict[SettingsVersion, ConnectionRunner] = {}
 
     def update(self) -> None:
         """Start and stop runners to match the backup settings. Save each runner's error in the
@@ -45,7 +48,7 @@ class ContinuousBackups(Ticker):
         super().stop()
         self._stop_runners(list(self._runners))
 
-    def _keep_running(self, version: Version, row: ContinuousBackup) -> str:
+    def _keep_running(self, version: SettingsVersion, row: ContinuousBackup) -> str:
         """Start the backup's runner if necessary. Return the backup's current error, or ""."""
         if not row.cluster.is_monitored:
             return "the connection has no stored etcd user"
@@ -57,7 +60,7 @@ class ContinuousBackups(Ticker):
             self._runners[version].start()
         return self._runners[version].progress.error
 
-    def _stop_runners(self, versions: Collection[Version]) -> None:
+    def _stop_runners(self, versions: Collection[SettingsVersion]) -> None:
         runners = [self._runners.pop(version) for version in versions]
         for runner in runners:
             runner.stopping.set()  # signal all runners before waiting for any of them

@@ -48,6 +48,8 @@ class OpenBackup(Worker):
         self.dependencies = dependencies or Dependencies()
 
     def work(self) -> str:
+        """Build the index of the snapshot file that the job's step names. Raises `Stopped` if the
+        file is missing or unreadable, or the job may not continue."""
         [step] = self.job.steps
         self.check_allowed()
         self.begin(step)

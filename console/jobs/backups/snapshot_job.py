@@ -1,4 +1,7 @@
-"""The job that downloads a snapshot. `kvserver.backup` checks, stores and expires it."""
+"""The job that saves a snapshot of a cluster in the console's snapshot directory.
+
+A user or a schedule starts it. The job downloads the snapshot from one member, and then uses
+`kvserver.backup` to verify and store the file and to delete expired snapshots."""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ from kvserver.admin.health.facts import Member
 from kvserver.errors import BackupError
 
 SCHEDULE = "schedule"
+"""The account name that is recorded for scheduled snapshots."""
 RETRY_MINUTES = 15
 FAILURES = (ClusterError, ArchiveError, BackupError, OSError)
 
@@ -64,20 +68,24 @@ def archive() -> Archive:
 
 
 def source(health: Health, wanted: str = "") -> Member | None:
-    """Choose the member to take a snapshot from: `wanted` if given, otherwise preferably a healthy
-    follower. Learners are the last choice, because they refuse snapshots before etcd 3.4.28
-    (spec/maintenance.md N6). Without a quorum no member catches up, so the member with the longest
-    log is chosen."""
+    """Choose the member to take a snapshot from. Return None if no such member responds.
+
+    `wanted` is the hexadecimal ID of a specific member. Without it, these rules apply in order:
+
+    1. Avoid stalled members, because their snapshots would hang.
+    2. Avoid learners, which refuse snapshots before etcd 3.4.28 (spec/maintenance.md N6).
+    3. Prefer members with current data. Without a quorum, that means the longest log.
+    4. Prefer the healthiest member, and a follower to the leader."""
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
     # Sorting is stable, so the last sort has the highest priority.
     rows.sort(key=lambda row: (row.severity, row.is_leader))
-    if health.has_quorum:  # current data matters more than the severity of a full database
+    if health.has_quorum:
         rows.sort(key=lambda row: (row.member.is_learner, not row.is_dependable))
     else:
         rows.sort(key=lambda row: (row.member.is_learner, row.raft_lag))
-    rows.sort(key=lambda row: row.is_stalled)  # last, because their snapshots would hang
+    rows.sort(key=lambda row: row.is_stalled)
     return rows[0].member if rows else None
 
 
@@ -129,6 +137,8 @@ class SnapshotJob(Worker):
             raise Stopped(self.aborted_text, Job.State.ABORTED)
 
     def work(self) -> str:
+        """Save a snapshot, then delete the expired snapshots. Raises `Stopped` if a step fails or
+        the job may not continue."""
         discard_unfinished(self.job.cluster)
         self.check_allowed()
         save, verify, retain = self.job.steps
@@ -165,7 +175,7 @@ class SnapshotJob(Worker):
         )
 
     def _save(self, snapshot: Snapshot, member: Member, save: JobStep, verify: JobStep) -> str:
-        """Download and store a snapshot. Return the folder of its target."""
+        """Download and store a snapshot. Return its folder, relative to the archive."""
         cluster = self.job.cluster
         command = etcdctl_for(cluster).at(member.reached_at).line("snapshot save", snapshot.name)
         self.archive.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -252,8 +262,9 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
 def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     """Delete the expired snapshots in `folder`, and return the number of deleted snapshots.
 
-    Other folders have snapshots of clusters that this connection used earlier. Such a snapshot is
-    deleted when a newer snapshot expires, but the last snapshot of each cluster is kept."""
+    If the connection led to other clusters earlier, their snapshots are in other folders. These are
+    deleted too if they are older than a snapshot that expires now, except for the last snapshot of
+    each cluster. `actor` is recorded in the audit log."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     count = schedule.keep_count if schedule else 0
     days = schedule.keep_days if schedule else 0
@@ -261,10 +272,16 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     deleted = backup.apply_retention(_target(folder), retention, now().timestamp())
     verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
     rows = list(verified.filter(file__in=[f"{folder}/{old.name}" for old in deleted]))
-    outside = verified.exclude(file__startswith=f"{folder}/").order_by("pk")
-    last_of_id = {os.path.dirname(row.file): row for row in outside if "/snapshots/" in row.file}
-    newest = max((row.pk for row in rows), default=0)
-    rows += [row for row in outside if row.pk < newest and row not in last_of_id.values()]
+    in_other_folders = verified.exclude(file__startswith=f"{folder}/").order_by("pk")
+    last_by_folder = {
+        os.path.dirname(row.file): row for row in in_other_folders if "/snapshots/" in row.file
+    }
+    newest_expired = max((row.pk for row in rows), default=0)
+    rows += [
+        row
+        for row in in_other_folders
+        if row.pk < newest_expired and row not in last_by_folder.values()
+    ]
     detail = f"by retention: keep {count}" + (f", {days} days" if days else "")
     for row in rows:
         backup_index.drop(archive().path(row.file))

@@ -1,9 +1,11 @@
-"""The job that frees up space. Each of its steps is optional: compact, defragment members one at a
-time, disarm the NOSPACE alarm, and test a write.
+"""The job that frees up space in the members' databases. Each of its steps is optional:
 
-`job.result["revision"]` is the revision to compact at. `job.result["despite"]` lists the problems
-(`plan.problems`) that the user has accepted. Before it defragments a member, the job waits until
-the cluster has no other problem."""
+1. Compact the history at the revision `job.result["revision"]`.
+2. Defragment the members, one at a time.
+3. Disarm the NOSPACE alarm, and test a write.
+
+Before it defragments a member, the job waits until the cluster is healthy. It ignores the problems
+that the user has accepted, such as a member that is down. `job.result["despite"]` lists these."""
 
 from __future__ import annotations
 
@@ -177,7 +179,7 @@ class FreeSpace(Worker):
         return f"Removed the history before revision {revision:,}."
 
     def _defragment_members(self) -> None:
-        may_move = len(self._members) > 1
+        may_move_leader = len(self._members) > 1
         while waiting := [step for step in self._members if step["state"] != "done"]:
             health = self._wait_until_healthy(waiting[0])
             row = next_to_defragment(health, {int(step["id"], 16) for step in waiting})
@@ -187,12 +189,12 @@ class FreeSpace(Worker):
                 )
             step = next(step for step in waiting if step["id"] == row.member.hex_id)
             # Keydeck keeps serving while it is defragmented, so it can stay the leader.
-            hands_over = may_move and row.is_leader and not row.member.runs_keydeck
+            hands_over = may_move_leader and row.is_leader and not row.member.runs_keydeck
             target = successor(health, row.member) if hands_over else None
             if target is None:
                 self._defragment(step, row.member)
             else:  # the next round waits until all members know the new leader
-                may_move = False
+                may_move_leader = False
                 self._transfer_leadership(step, row.member, target)
 
     def _wait_until_healthy(self, step: JobStep) -> Health:
@@ -205,13 +207,15 @@ class FreeSpace(Worker):
             ]
             if rejected and health.has_quorum and not any(row.member.status for row in health.rows):
                 raise Stopped(f"{rejected[0].summary} {rejected[0].advice}")  # waiting can't help
-            new = [text for about, text in problems(health).items() if about not in accepted]
-            if not new:
+            unaccepted = [
+                text for subject, text in problems(health).items() if subject not in accepted
+            ]
+            if not unaccepted:
                 step["state"] = "waiting"
                 step["detail"] = ""
                 return health
             step["state"] = "blocked"
-            step["detail"] = f"because {', and '.join(new)}"
+            step["detail"] = f"because {', and '.join(unaccepted)}"
             self.save()
             self._requests.pause(HEALTH_CHECK_SECONDS)
         raise Stopped(
@@ -230,13 +234,14 @@ class FreeSpace(Worker):
         if member.status is None:
             raise Stopped(f"{member.label} isn't responding. Run the job again when it is back.")
         size_bytes = member.status.db_size_bytes
-        # A Keydeck member may have defragmented itself since this job's compaction.
+        # Keep the larger file size as the size before the job, because a Keydeck member may have
+        # defragmented itself since this job's compaction.
         if not step["before"] or step["before"][FILE_SIZE] < size_bytes:
             step["before"] = _sizes(member)
         command = self._etcdctl.at(member.reached_at).line("defrag", command_timeout="1h")
 
-        def report(share: float) -> None:
-            step["detail"] = f"{share * 100:.0f} % copied"
+        def report(copied_fraction: float) -> None:
+            step["detail"] = f"{copied_fraction * 100:.0f} % copied"
             self.save()
 
         with self._running(step), self._audited("defragment member", member.label, command) as row:
@@ -266,7 +271,8 @@ class FreeSpace(Worker):
         health = self._requests.read_health()
         learners = {row.member.id for row in health.rows if row.member.is_learner}
         if learners or any(row.is_running and not row.member.status for row in health.rows):
-            # A member that wasn't defragmented raises the alarm when it applies the write.
+            # Wait and check again: a member that wasn't defragmented raises the alarm only when
+            # it applies the write.
             self._requests.pause(2 * HEALTH_CHECK_SECONDS)
             health = self._requests.read_health()
         if names := ", ".join(alarm.member for alarm in nospace_alarms(health)):

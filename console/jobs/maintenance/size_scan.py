@@ -1,5 +1,8 @@
 """The background job that measures how much database space each key prefix uses, and how much a
-compaction would free."""
+compaction would free.
+
+The job reads all current (live) keys, and then replays the history since the last compaction. It
+stores the sums for each prefix as `PrefixSize` rows."""
 
 from __future__ import annotations
 
@@ -22,6 +25,7 @@ from kvserver.admin.health.diagnosis import Health
 KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000
 BLOCK_SECONDS = 5.0
+"""The time limit for reading one part of the history."""
 PAUSE_SHARE = 0.25
 """The pause after reading a page of keys, relative to the read's duration. It limits the load."""
 SCANS_KEPT = 5
@@ -36,6 +40,8 @@ class Dependencies:
     window: Callable[[], tuple[int, int]]
     """A function that returns the cluster's newest revision and its compact revision."""
     replay: Callable[[int, int], tuple[Iterable[Event], Callable[[], History]]]
+    """A function that takes a first and a last revision. It returns their events, and a function
+    that reports how far the events have been read."""
     leases: Callable[[], int]
     pause: Callable[[float], None] = time.sleep
 
@@ -126,8 +132,10 @@ class SizeScan(Worker):
             began = time.monotonic()
         step["done"] = step["total"] = walk.seen
         self.job.result["revision"] = walk.revision
-        again = f", in {walk.restarts + 1} passes because of a compaction" if walk.restarts else ""
-        self.finish(step, f"at revision {walk.revision}{again}")
+        passes_note = (
+            f", in {walk.restarts + 1} passes because of a compaction" if walk.restarts else ""
+        )
+        self.finish(step, f"at revision {walk.revision}{passes_note}")
 
     def _scan_history(self, step: JobStep) -> None:
         newest, compacted = self.dependencies.window()
@@ -186,8 +194,8 @@ FIELDS = tuple(asdict(PrefixUsage()))
 
 def usage_by_prefix(job: Job, depth: int) -> dict[bytes, PrefixUsage]:
     """Return the database usage that `job` measured, by key prefixes of `depth` segments."""
-    fine: dict[bytes, PrefixUsage] = {}
+    measured: dict[bytes, PrefixUsage] = {}
     for row in PrefixSize.objects.filter(job=job):
         values: dict[str, Any] = {name: getattr(row, name) for name in FIELDS}
-        fine[bytes(row.prefix)] = PrefixUsage(**values)
-    return rolled_up(fine, depth, PrefixUsage, PrefixUsage.add)
+        measured[bytes(row.prefix)] = PrefixUsage(**values)
+    return rolled_up(measured, depth, PrefixUsage, PrefixUsage.add)

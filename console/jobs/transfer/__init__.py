@@ -1,6 +1,6 @@
-"""Plans for changes to many keys, and the jobs that compute and write them.
+"""Changes many keys at once: import, copy, move, delete and restore.
 
-A comparison (`comparisons.py`) fills a plan (`plan.py`), and the preview stores the selection in
-it. `write_job.py` marks each selected row before and after writing it. Undo and Resume compare
-these marks with the cluster's current keys. The result is a new plan, which has its own preview.
-"""
+1. `comparisons.py` computes the necessary writes, and they are stored as a plan (`plan.py`).
+2. A preview page lists the writes, and the user selects those to apply.
+3. `write_job.py` sends the selected writes, and records in the plan which were sent and confirmed.
+4. Undo and Resume compare this record with the current keys. The result is a new plan."""

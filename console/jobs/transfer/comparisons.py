@@ -1,9 +1,16 @@
-"""Computes the differences of a plan: one function for each way to change many keys.
+"""Computes the writes that an import, move, deletion, restore or undo of many keys needs.
 
-Each function yields a `Difference` for a key to write, and None for a key that needs no change.
-Keys in the arguments are byte text. The functions raise `BadPlan`, `KeyFileError`, `Expired` and
-`ClusterError`.
-"""
+The user previews these writes before they are sent, so they are stored in a plan (plan.py). Each
+function in `COMPARISONS` compares the wanted keys with the cluster's current keys. It yields a
+`Difference` (a planned write) for each key to change, and None for a key that needs no change. Keys
+and prefixes in its arguments are escaped text (domain/byte_text.py).
+
+The functions raise:
+
+- `BadPlan` if the change is impossible;
+- `KeyFileError` if the file to import is invalid;
+- `Expired` if the plan of the job to undo or resume has been deleted;
+- `ClusterError` if a read fails."""
 
 from __future__ import annotations
 
@@ -25,8 +32,8 @@ from console.domain.transfer.differences import (
     Caution,
     Difference,
     difference,
-    leaving,
     move,
+    with_old_key_restored,
 )
 from console.jobs.transfer.plan import Expired, Plan, open_plan
 from kvserver.admin.history.changes import paired
@@ -104,14 +111,14 @@ def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differe
     revision = reader.newest_revision(prefix_range(source))
     for block in blocks(walk(reader, prefix_range(source), revision, has_values=True)):
         names = [new + key.key.removeprefix(source) for key in block]
-        taken = _versions(reader, names, revision)
+        existing = _versions(reader, names, revision)
         for key, name in zip(block, names, strict=True):
-            if taken[name] and name.startswith(source):
+            if existing[name] and name.startswith(source):
                 raise BadPlan(
                     f"the source and the destination overlap at the key {show(name)}: move the "
                     "keys to a temporary folder first"
                 )
-            yield move(key, name, taken[name]).under(source)
+            yield move(key, name, existing[name]).under(source)
 
 
 def from_file(
@@ -128,7 +135,9 @@ def from_file(
 
     With `deletes`, the other keys under `prefix` are deleted. With `attaches`, keys keep the leases
     that the file names, if these still exist. Raises `BadPlan` if the file has no keys and
-    `deletes` is false."""
+    `deletes` is false.
+
+    `kind` is the file's format. `restores` is passed to `difference`."""
     name = parse(prefix)
     may_attach = _lease_checker(reader) if attaches else _no_lease
     seen: set[bytes] = set()
@@ -155,7 +164,9 @@ def to_revision(
     reader: Reader, plan: Plan, prefix: str, revision: int, *, deletes: bool
 ) -> Differences:
     """Yield the differences that restore the keys under `prefix` to their state at `revision`.
-    Values are read only for keys whose mod_revision has changed since then (spec/kv.md M4)."""
+
+    With `deletes`, keys that didn't exist at `revision` are deleted. Values are read only for keys
+    whose mod_revision has changed since then (spec/kv.md M4)."""
     name = parse(prefix)
     keys = prefix_range(name)
     may_attach = _lease_checker(reader)
@@ -222,7 +233,7 @@ def _undo_differences(
                 moved = now[new_name.key]
                 if moved and (moves_edits or new_name.is_still_current(moved)):
                     back = move(moved, old_name.key, now[old_name.key])
-                    found = [leaving(back, old[moved.key], may_attach)]
+                    found = [with_old_key_restored(back, old[moved.key], may_attach)]
             has_changed = not all(write.is_still_current(now[write.key]) for write in step)
             for undoing in found:
                 yield undoing.with_caution(Caution.CHANGED, when=has_changed) if undoing else None
@@ -238,9 +249,9 @@ def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
         version = event.prev if event.is_delete else event.now
         if version:
             content = (key_digest(version.value or b""), version.lease)
-            if others := unpaired.get((not event.is_delete, *content)):
+            if counterparts := unpaired.get((not event.is_delete, *content)):
                 position = 1 if event.is_delete else 0  # a move lists its put first
-                others.popleft().insert(position, step[0])
+                counterparts.popleft().insert(position, step[0])
                 continue
             unpaired[event.is_delete, *content].append(step)
         steps.append(step)
@@ -248,9 +259,10 @@ def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
 
 
 def _events_at(reader: Reader, revision: int) -> Iterable[Event]:
-    """Read the events of a revision. If it has both puts and deletions, also read the keys'
-    previous versions, which are needed to detect moves. Otherwise skip them, because they are slow
-    to read."""
+    """Read the events of a revision.
+
+    The keys' previous versions are slow to read, and are needed only to detect moves. They are
+    therefore skipped if the revision has only puts or only deletions."""
     scan = reader.scan(EVERYTHING, start=revision, until=revision).without_prev()
     events = list(scan)
     if scan.covered().is_complete and len({event.is_delete for event in events}) == 1:
@@ -262,11 +274,13 @@ def before_revision(
     reader: Reader, plan: Plan, start: str, end: str, revision: int, *, only_deleted: bool
 ) -> Differences:
     """Yield the differences that undo what `revision` did to the key range from `start` to `end`,
-    including moves into and out of the range. Keys that the etcd user may not read are left out."""
+    including moves into and out of the range. Keys that the etcd user may not read are left out.
+
+    With `only_deleted`, only the revision's deletions are undone."""
     reader = within_own_ranges(reader)
     keys = KeyRange(parse(start), parse(end))
     reader.count(keys, revision)  # fails for a future revision
-    # The replay ends before anything else is read, so that it can't time out.
+    # Read all events before reading any keys, so that the watch for the events can't time out.
     events = _events_at(reader, revision)
     steps = _steps_of(event for event in events if event.is_delete or not only_deleted)
     inside = [step for step in steps if any(write.key in keys for write in step)]
@@ -354,14 +368,20 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
 def _recompute_difference(
     old: Difference, current: dict[bytes, Key | None], may_attach: Callable[[int], bool]
 ) -> Difference | None:
-    """Recompute a difference from the current keys, without the cautions that the user accepted."""
+    """Recompute the planned write `old` against the `current` keys. Return None if there is nothing
+    left to write. The result doesn't repeat the cautions of `old`, because the user has accepted
+    them."""
     change = old.change
     now = current[old.change.key]
     if origin := old.origin:
         source = current[origin.key]
         value = origin.value
-        left = None if value is None else KeyFileEntry(origin.key, value, origin.lease, 0)
-        found = leaving(move(source, change.key, now), left, may_attach) if source else None
+        previous = None if value is None else KeyFileEntry(origin.key, value, origin.lease, 0)
+        found = (
+            with_old_key_restored(move(source, change.key, now), previous, may_attach)
+            if source
+            else None
+        )
     elif change.value is None:
         found = difference(None, now, may_attach)
     else:

@@ -1,9 +1,13 @@
-"""A plan: the differences that a preview lists, the selection, and what has been written.
+"""Stores a plan: the writes of a change to many keys, such as an import or a move.
+
+The job must write exactly what the user saw in the preview, and Undo must know what the job wrote.
+So all three use the same plan. It has one row for each key, with the planned write, whether the
+user has selected it, and whether it has been sent. A row can have cautions: reasons not to select
+it by default, for example that the key has changed.
 
 Each plan is an SQLite file that only the console can read, so no value enters the console's
-database. The preview, the job and Undo use the same file: the job writes exactly what was shown.
-A preview is kept for an hour, and an applied plan for a day.
-"""
+database. The file is named after the plan's token, a random ID. It is kept for an hour, or for a
+day if the plan has been applied."""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ class Expired(Exception):
 
 
 @dataclass(slots=True)
-class Facts:
+class PlanFacts:
     """The description of a plan. `kind` is a `Job.Kind`. `comparison` names the function in
     comparisons.py that computes the plan, and `arguments` are passed to that function. etcd keys
     are stored as escaped text (domain/byte_text.py)."""
@@ -79,8 +83,9 @@ class Facts:
     """For a plan that deletes a whole range, the revision at which the range was listed; otherwise
     0. Such a plan has one row for every key of the range, in key order."""
     is_split: bool = False
-    """Whether the cluster has rejected this change as one transaction."""
+    """Whether several transactions may be used, because a single one was too large."""
     is_ready: bool = False
+    """Whether the comparison has finished, and the plan has its rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,17 +137,17 @@ def remove_old_plans(owner: int = 0) -> None:
         return
     jobs = Job.objects.filter(started_at__gt=now() - timedelta(seconds=APPLIED_SECONDS))
     applied = set(jobs.filter(lane=Job.Lane.KEYS).values_list("result__plan", flat=True))
-    own = 0
+    own_previews = 0
     for age, path in sorted(files):
         if path.stem not in applied:
             is_own = path.name.startswith(f"{owner}-")
             if is_own:
-                own += 1
-            if age > PREVIEW_SECONDS or (is_own and own >= PREVIEWS_MAX):
+                own_previews += 1
+            if age > PREVIEW_SECONDS or (is_own and own_previews >= PREVIEWS_MAX):
                 path.unlink(missing_ok=True)
 
 
-def create_plan(owner: int, facts: Facts) -> str:
+def create_plan(owner: int, facts: PlanFacts) -> str:
     """Create an empty plan for an account, and return its token."""
     directory().mkdir(mode=0o700, parents=True, exist_ok=True)
     remove_old_plans(owner)
@@ -157,7 +162,7 @@ def create_plan(owner: int, facts: Facts) -> str:
 
 @contextmanager
 def open_plan(token: str) -> Iterator[Plan]:
-    """Open a plan for the calling thread. Raises `Expired`."""
+    """Open a plan for the calling thread. Raises `Expired` if its file has been deleted."""
     path = (directory() / f"{token}.plan").absolute()
     try:
         database = sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True, timeout=30)
@@ -176,7 +181,7 @@ class Plan:
         self.token = path.stem
         self.source_path = path.with_suffix(".source")
         """The file with the keys to import or copy, until they have been compared."""
-        self.facts = Facts(**json.loads(self._value("SELECT facts FROM plan")))
+        self.facts = PlanFacts(**json.loads(self._value("SELECT facts FROM plan")))
 
     def _value(self, query: str, parameters: Any = ()) -> Any:
         return self._database.execute(query, parameters).fetchall()[0][0]
@@ -233,16 +238,17 @@ class Plan:
         query = f"SELECT number FROM rows WHERE {condition}"
         for wanted in self._database.execute(query, parameters).fetchall():
             [row] = self._database.execute("SELECT * FROM rows WHERE number = ?", wanted).fetchall()
-            number, _, cautions, is_selected, before, is_written, _, *written = row
-            origin, origin_base, origin_lease, left, key, base, lease, keeps_lease, value = written
-            if left:
-                left = labelled(origin, left)
+            number, _, cautions, is_selected, before, is_written, _, *write_columns = row
+            origin, origin_base, origin_lease, origin_value, *change_columns = write_columns
+            key, base, lease, keeps_lease, value = change_columns
+            if origin_value:
+                origin_value = labelled(origin, origin_value)
             if value:
                 value = labelled(key, value)
             found = Difference(
                 Change(key, base, value, lease, bool(keeps_lease)),
                 Caution(cautions),
-                Change(origin, origin_base, left, origin_lease) if origin else None,
+                Change(origin, origin_base, origin_value, origin_lease) if origin else None,
             )
             yield Row(number, found, bool(is_selected), before, bool(is_written))
 
@@ -274,6 +280,7 @@ class Plan:
         return self._rows("before ORDER BY before DESC, number")
 
     def mark(self, rows: Sequence[Row], before: int, *, is_written: bool = False) -> None:
+        """Record the state of the write of `rows`. `Row` explains `before` and `is_written`."""
         with self._database:
             self._database.executemany(
                 "UPDATE rows SET before = ?, is_written = ? WHERE number = ?",
@@ -328,8 +335,8 @@ class Plan:
         """Return a hash of the selected rows whose numbers aren't in `page`. The preview's form
         posts this hash, so that `applying` can detect that the selection on other pages has
         changed."""
-        others = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_sql_list(page)})"
-        numbers = self._value(f"SELECT group_concat(number) FROM ({others})") or ""
+        query = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_sql_list(page)})"
+        numbers = self._value(f"SELECT group_concat(number) FROM ({query})") or ""
         return blake2b(numbers.encode(), digest_size=12).hexdigest()
 
     @contextmanager

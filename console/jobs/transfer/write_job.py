@@ -1,9 +1,13 @@
-"""The jobs that compute a large plan, and that write the selected keys of a plan.
+"""The two jobs behind an import, copy, move, deletion or restore of many keys.
 
-Every write is guarded by the version of the key that the preview showed. A selection that fits in
-one transaction is written completely or not at all. A larger one is written in batches, and keys
-that have changed are skipped. A failed call ends the job.
-"""
+`CompareJob` computes the plan: the list of writes, one row for each key, that the user previews.
+`WriteJob` writes the rows that the user has selected. A key is written only if it hasn't changed
+since the preview:
+
+- If the rows fit in one transaction, either all or none of them are written.
+- Otherwise, they are written in batches, and changed keys are skipped.
+
+A failed request ends the job."""
 
 from __future__ import annotations
 
@@ -30,8 +34,9 @@ from kvserver.client.txn import Delete, Txn
 SKIPPED_SHOWN = 20
 READ_ATTEMPTS_MAX = 4
 RANGE_KEYS_MAX = 10_000
-"""The number of keys that one transaction deletes by range. More can stall a cluster."""
+"""The most keys that one transaction deletes by range. A larger deletion can stall a cluster."""
 COMMAND_KEYS_MAX = 8
+"""The most keys that the audit log lists in the etcdctl command of a batch."""
 FULL = "The cluster has reached its quota and accepts no new data."
 TOO_LARGE = (
     "The cluster doesn't allow a transaction of this size. "
@@ -96,6 +101,8 @@ class _PlanJob(Worker):
         self.step: JobStep = job.steps[0]
 
     def work(self) -> str:
+        """Open the plan and process it. Raises `Stopped` if the plan is invalid or has expired, a
+        request fails, or the job may not continue."""
         self.check_allowed()
         self.begin(self.step, self.step["total"])
         try:
@@ -120,19 +127,21 @@ class CompareJob(_PlanJob):
     """Computes a plan. It changes no keys."""
 
     def process(self, plan: Plan) -> None:
-        plan.fill(self._counted(differences(self.writer, plan)))
+        plan.fill(self._with_progress(differences(self.writer, plan)))
 
-    def _counted(self, found: Differences) -> Differences:
+    def _with_progress(self, found: Differences) -> Differences:
         for count, difference in enumerate(found, 1):
             self.count(self.step, count)
             yield difference
 
 
 class WriteJob(_PlanJob):
-    """Writes a plan, and records the progress in the job's step.
+    """Writes the selected rows of a plan, and records the progress in the job's step:
 
-    `written` counts the keys by kind, and `skipped` names the first skipped keys. `revisions` has
-    the first and the last revision. `is_unconfirmed` is set while a write's outcome is unknown."""
+    - `written`: the number of written keys for each kind of change;
+    - `skipped`, `skipped_count`: the names of the first skipped keys, and how many were skipped;
+    - `revisions`: the revisions of the first and the last transaction;
+    - `is_unconfirmed`: true while the outcome of a write is unknown."""
 
     def process(self, plan: Plan) -> None:
         self.plan = plan
@@ -175,8 +184,9 @@ class WriteJob(_PlanJob):
                 rows = rows[len(part) :]
 
     def _delete_ranges(self, rows: list[Row]) -> bool:
-        """Delete neighbouring keys as ranges, in one revision. Returns False if the keys have to
-        be deleted one by one: there are too many ranges, or one has changed."""
+        """Try to delete the keys of `rows` as ranges, in one transaction. Return False if they must
+        be deleted one by one, for example because there are too many ranges or a key has changed
+        since the preview."""
         ranges: dict[KeyRange, int] = {}
         for run in _consecutive_runs(rows):
             keys = [row.difference.key for row in run]
@@ -201,7 +211,7 @@ class WriteJob(_PlanJob):
         leases = {row.number: _leases_of(row) for row in rows}
         used = set(chain.from_iterable(leases.values()))
         if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
-            return {number for number, own in leases.items() if own & ended}
+            return {number for number, row_leases in leases.items() if row_leases & ended}
         result = self._send(rows, _txn_of(rows), _command_of(self.job.cluster, rows))
         if result.succeeded:
             return set()
@@ -237,7 +247,7 @@ class WriteJob(_PlanJob):
             raise
         if result.succeeded:
             self.step["written"] = dict(counts + Counter(self.step["written"]))
-            self.step["revisions"][1:] = [result.revision]
+            self.step["revisions"][1:] = [result.revision]  # keeps the first revision
             self.step["done"] += len(rows)
         self._record(rows, result.revision if result.succeeded else 0)
         return result

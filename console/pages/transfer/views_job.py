@@ -16,7 +16,7 @@ from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import parse
 from console.domain.roles import Role
 from console.domain.transfer.differences import effect
-from console.jobs.transfer.plan import Expired, Facts, directory, open_plan
+from console.jobs.transfer.plan import Expired, PlanFacts, directory, open_plan
 from console.jobs.transfer.write_job import FULL, TOO_LARGE
 from console.models import Job
 from console.pages.keys.context import keys_context
@@ -118,7 +118,7 @@ def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     parts = Job.objects.filter(lane=Job.Lane.KEYS, result__first=job_row.result["first"])
     jobs = list(parts.order_by("-pk"))
     arguments = {"applied": [part.result["plan"] for part in jobs]}
-    facts = Facts(Job.Kind.RESTORE, title, "undo", arguments, job_row.result["folder"])
+    facts = PlanFacts(Job.Kind.RESTORE, title, "undo", arguments, job_row.result["folder"])
     return _preview_undo_or_resume(request, [job_row, *jobs], facts)
 
 
@@ -132,14 +132,16 @@ def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     if job_row.account != request.user:
         raise PermissionDenied(f"Only {job_row.account_name}, who started this job, can resume it.")
     result = job_row.result
-    facts = Facts(job_row.kind, result["title"], "remainder", {"applied": result["plan"]})
+    facts = PlanFacts(job_row.kind, result["title"], "remainder", {"applied": result["plan"]})
     facts.folder = result["folder"]
     facts.resumes = result["first"]
     facts.is_split = job_row.detail == TOO_LARGE
     return _preview_undo_or_resume(request, [job_row], facts)
 
 
-def _preview_undo_or_resume(request: ConsoleRequest, jobs: list[Job], facts: Facts) -> HttpResponse:
+def _preview_undo_or_resume(
+    request: ConsoleRequest, jobs: list[Job], facts: PlanFacts
+) -> HttpResponse:
     """Open the preview of an undo or a resume. If a job is still running or is only a comparison,
     show that job instead."""
     for job in jobs:

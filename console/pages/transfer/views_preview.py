@@ -28,9 +28,9 @@ from console.jobs.transfer.comparisons import Differences, differences
 from console.jobs.transfer.plan import (
     BYTES_MAX,
     Expired,
-    Facts,
     Filter,
     Plan,
+    PlanFacts,
     Row,
     create_plan,
     open_plan,
@@ -67,7 +67,7 @@ def _limited(comparison: Differences) -> Differences:
 
 
 def open_preview(
-    request: ConsoleRequest, facts: Facts, source: Iterable[bytes] | None = None
+    request: ConsoleRequest, facts: PlanFacts, source: Iterable[bytes] | None = None
 ) -> HttpResponse:
     """Compute a plan and redirect to its preview, or to the job that computes it.
 

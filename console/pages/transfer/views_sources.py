@@ -25,7 +25,7 @@ from console.domain.transfer.differences import BadPlan
 from console.domain.transfer.prefixes import aligned, common_folder
 from console.jobs.backups.open_backup import file_of
 from console.jobs.transfer.comparisons import walk
-from console.jobs.transfer.plan import Facts
+from console.jobs.transfer.plan import PlanFacts
 from console.models import Cluster, Job
 from console.monitoring.time_lookup import NoRevisionAtTime
 from console.pages.keys.context import keys_context
@@ -99,7 +99,7 @@ def _preview_import(request: ConsoleRequest, file: Any) -> HttpResponse:
     arguments = {"kind": kind, "prefix": "", "deletes": False, "attaches": True}
     title = f"Import {show(file.name[:200].encode())}"
     return open_preview(
-        request, Facts(Job.Kind.IMPORT, title, "from_file", arguments), file.chunks()
+        request, PlanFacts(Job.Kind.IMPORT, title, "from_file", arguments), file.chunks()
     )
 
 
@@ -113,7 +113,7 @@ def move_keys(request: ConsoleRequest) -> HttpResponse:
 def _preview_move(request: ConsoleRequest, prefix: bytes, target: bytes) -> HttpResponse:
     arguments = {"prefix": show(prefix), "target": show(target)}
     title = f"Move {show(prefix)} to {show(target)}"
-    facts = Facts(Job.Kind.MOVE, title, "move_prefix", arguments, show(target))
+    facts = PlanFacts(Job.Kind.MOVE, title, "move_prefix", arguments, show(target))
     facts.form_url = page_url(request.cluster, "move_keys", **arguments)
     return open_preview(request, facts)
 
@@ -124,11 +124,13 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
     if keys := given["key"]:
         title = "Delete the selected keys"
         listed = {"keys": [show(key) for key in keys]}
-        facts = Facts(Job.Kind.DELETE, title, "delete_listed", listed, show(common_folder(*keys)))
+        facts = PlanFacts(
+            Job.Kind.DELETE, title, "delete_listed", listed, show(common_folder(*keys))
+        )
     else:
         prefix = show(given["prefix"])
         title = f"Delete {prefix or 'all keys'}"
-        facts = Facts(Job.Kind.DELETE, title, "delete_range", {"prefix": prefix}, prefix)
+        facts = PlanFacts(Job.Kind.DELETE, title, "delete_range", {"prefix": prefix}, prefix)
     return open_preview(request, facts)
 
 
@@ -140,7 +142,7 @@ def restore_previous(request: ConsoleRequest) -> HttpResponse:
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
     folder = show(common_folder(given["start"], given["end"]))
     return open_preview(
-        request, Facts(Job.Kind.RESTORE, title, "before_revision", arguments, folder)
+        request, PlanFacts(Job.Kind.RESTORE, title, "before_revision", arguments, folder)
     )
 
 
@@ -176,7 +178,7 @@ def _preview_copy(
     kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
     arguments = {"prefix": show(target), "deletes": deletes}
     file_arguments = {"kind": "ndjson", "attaches": is_restore, "restores": is_restore}
-    facts = Facts(kind, "", "from_file", arguments | file_arguments, folder=show(target))
+    facts = PlanFacts(kind, "", "from_file", arguments | file_arguments, folder=show(target))
     facts.form_url = page_url(request.cluster, f"{kind}_keys", **fields)
     keys_text = show(prefix) or "all keys"
     origin = request.cluster
