@@ -121,7 +121,7 @@ class Etcdctl:
 
     def watch(self, keys: KeyRange, revision: int = 0) -> Command:
         """Build a watch command. Return the comment NO_EQUIVALENT if the command would need a NUL
-        byte, as it does for all keys from a given key on."""
+        byte. For example, a range with a start but no end has NUL as its `range_end`."""
         call = watch_call(keys, revision)
         rev = [f"--rev={revision}"] if revision else []
         if keys.is_everything:  # etcdctl treats "" as the lowest key
