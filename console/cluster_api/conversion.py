@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.domain.keys.txn import Answer, TxnResult
+from console.domain.keys.txn import OperationResult, TxnResult
 from console.domain.records import Event, Key
 from kvserver.admin.values.secret_masks import labelled
 from kvserver.client.txn import Get, Operation, Txn
@@ -43,9 +43,9 @@ def txn_result(txn: Txn, response: rpc_pb2.TxnResponse) -> TxnResult:
     return TxnResult(response.succeeded, header.revision, tuple(answers), header.cluster_id)
 
 
-def _answer(operation: Operation, op_response: rpc_pb2.ResponseOp) -> Answer:
+def _answer(operation: Operation, op_response: rpc_pb2.ResponseOp) -> OperationResult:
     if isinstance(operation, Get):
         found = op_response.response_range
         keys = tuple(key(kv, has_value=not operation.keys_only) for kv in found.kvs)
-        return Answer(operation, keys, found.count)
-    return Answer(operation, (), op_response.response_delete_range.deleted)
+        return OperationResult(operation, keys, found.count)
+    return OperationResult(operation, (), op_response.response_delete_range.deleted)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from console.cluster_api.conversion import txn_result
 from console.cluster_api.errors import ClusterError, OutcomeUnknown, cluster_errors
 from console.cluster_api.reader import Reader
-from console.domain.keys.txn import Answer, TxnResult
+from console.domain.keys.txn import OperationResult, TxnResult
 from console.domain.records import LeaseTime, Written
 from console.models import Cluster
 from kvserver.client import Client, Endpoint
@@ -101,7 +101,7 @@ class Writer(Reader):
         if not all(self._guard_holds(guard) for guard in txn.guards):
             found = self.keys_at([get.key for get in txn.otherwise], 0)
             keys = ((key,) if key else () for key in found)
-            answers = tuple(map(Answer, txn.otherwise, keys))
+            answers = tuple(map(OperationResult, txn.otherwise, keys))
             return TxnResult(False, self.newest_revision(ranges[0]), answers)
         client = self._client.with_options(timeout_seconds=WRITE_SECONDS)
         requests = [operation.request_delete_range for operation in txn_request(txn).success]
@@ -118,7 +118,7 @@ class Writer(Reader):
         )
         header = first_deletion.header
         answers = tuple(
-            Answer(operation, (), response.deleted)
+            OperationResult(operation, (), response.deleted)
             for operation, response in zip(txn.then, responses, strict=True)
         )
         return TxnResult(True, header.revision, answers, header.cluster_id)

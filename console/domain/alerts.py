@@ -1,4 +1,7 @@
-"""The problems that raise alerts, and the schedule for retrying their messages."""
+"""Decides which problems of a cluster, its backups or the console raise an alert.
+
+The console checks for problems periodically, and sends a message when an alert fires. `retry_delay`
+says when to try again if the message couldn't be sent."""
 
 from __future__ import annotations
 

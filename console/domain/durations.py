@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
-FORM = re.compile(r"(\d{1,10})\s*([smhd]?)", re.ASCII)
+FORM = re.compile(r"(?P<number>\d{1,10})\s*(?P<unit>[smhd]?)", re.ASCII)
 
 
 def parse_seconds(text: str) -> int:

@@ -109,8 +109,9 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change of one key. `prev` is the key's previous version, or None if the key is new or
-    that version was compacted or not requested."""
+    """One change of one key. `now` is the key after the change, or None for a deletion. `prev` is
+    the key's previous version, or None if the key is new or that version was compacted or not
+    requested."""
 
     revision: int
     key: bytes

@@ -1,8 +1,8 @@
 """Computes how long a user must wait after failed sign-in attempts.
 
-Failures are counted per pair of account and client address, so an attacker elsewhere can't lock the
-account's owner out. Each address and each account also has a higher limit of its own, against
-guessing that is spread over many accounts or addresses."""
+Failures are counted per pair of account and client address, so an attacker at another address can't
+quickly lock the account's owner out. An attacker could spread guesses over many accounts or
+addresses, so failures are also counted per address and per account, with higher limits."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def wait_seconds(
     There is no delay until `free_attempts` recent attempts have failed. Each further failure
     doubles the delay, which starts at the latest failure."""
     recent = [at for at in failures if now - at < WINDOW_SECONDS]
-    over = len(recent) - free_attempts
-    if over < 0:
+    excess_failures = len(recent) - free_attempts
+    if excess_failures < 0:
         return 0.0
-    wait = min(WAIT_SECONDS_FIRST * 2.0 ** min(over, 10), WAIT_SECONDS_MAX)
+    wait = min(WAIT_SECONDS_FIRST * 2.0 ** min(excess_failures, 10), WAIT_SECONDS_MAX)
     return max(0.0, max(recent) + wait - now)

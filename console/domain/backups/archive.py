@@ -1,8 +1,8 @@
 """The directory of backups. `kvserver.backup` writes its files, which only the console can read.
 
-<connection>/<cluster ID>[-<number>]/  a target with the saved snapshots of one cluster
-<connection>/continuous/<number>/      a target with the continuous backup
-<connection>/*.db                      uploads, copied files, and snapshots of earlier versions
+<connection>/<cluster ID>[-<number>]/  the saved snapshots of one cluster
+<connection>/continuous/<number>/      the continuous backup
+<connection>/*.db                      uploads, copied files, and older consoles' snapshots
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Archive:
             )
 
     def remove(self, file: str) -> None:
-        """Delete a snapshot file if it exists. Raises ArchiveError."""
+        """Delete a snapshot file if it exists. Raises ArchiveError if it can't be deleted."""
         try:
             self.path(file).unlink(missing_ok=True)
         except OSError as error:

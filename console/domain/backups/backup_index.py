@@ -27,7 +27,8 @@ CREATE TABLE facts (revision INTEGER NOT NULL, records INTEGER NOT NULL);
 
 @dataclass(frozen=True, slots=True)
 class IndexedKey:
-    """A key that was live when the snapshot was taken."""
+    """A key that existed when the snapshot was taken. `revision_key` locates its record in the
+    snapshot file."""
 
     key: bytes
     revision_key: bytes
@@ -39,7 +40,9 @@ class IndexedKey:
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class SnapshotTotals:
+    """A snapshot's newest revision, and its numbers of records and of live keys."""
+
     revision: int
     records: int
     keys: int
@@ -110,11 +113,11 @@ def _opened(path: Path) -> closing[sqlite3.Connection]:
     return closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True))
 
 
-def facts(path: Path) -> Facts:
+def facts(path: Path) -> SnapshotTotals:
     with _opened(path) as database:
         revision, records = database.execute("SELECT revision, records FROM facts").fetchone()
         [keys] = database.execute("SELECT count(*) FROM keys").fetchone()
-    return Facts(revision, records, keys)
+    return SnapshotTotals(revision, records, keys)
 
 
 def page_of(
@@ -125,13 +128,13 @@ def page_of(
     end = " AND key < :end" if keys.has_end else ""
     values = {"start": keys.start, "end": keys.end, "after": after or b"", "limit": limit}
     # The lowest key is one NUL byte, so an empty `after` sorts before all keys.
-    listed = (
+    page_query = (
         f"SELECT * FROM keys WHERE key >= :start{end} AND key > :after ORDER BY key LIMIT :limit"
     )
-    counted = f"SELECT count(*) FROM keys WHERE key >= :start{end}"
+    count_query = f"SELECT count(*) FROM keys WHERE key >= :start{end}"
     with _opened(path) as database:
-        rows = database.execute(listed, values).fetchall()
-        [count] = database.execute(counted, values).fetchone()
+        rows = database.execute(page_query, values).fetchall()
+        [count] = database.execute(count_query, values).fetchone()
     return [IndexedKey(*row) for row in rows], count
 
 

@@ -1,7 +1,8 @@
 """Turns periodic health samples into time series for charts, and detects worrying trends.
 
-A point is (Unix time, value). The value is None if there is no measurement (spec/observability.md
-§2.8)."""
+A chart's time range, its span, is divided into slots of equal length, such as one minute. Each line
+of the chart has one point per slot: (Unix time, value). The value is None if there is no
+measurement (spec/observability.md §2.8)."""
 
 from __future__ import annotations
 
@@ -33,6 +34,7 @@ class SlotSample:
     at least one poll, and `was_down` that it missed at least one."""
 
     second: int
+    """The start of the slot, as a Unix time."""
     member: str
     name: str
     is_up: bool
@@ -58,7 +60,7 @@ class SlotSample:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class TimeSpan:
     """A chart's time range from `first` to `until`, divided into slots of `slot_seconds`."""
 
     first: int
@@ -70,12 +72,14 @@ class Span:
         return range(self.first, self.until, self.slot_seconds)
 
 
-def fitted_span(first: int, until: int, oldest: int | None, slot_seconds_min: int = 0) -> Span:
-    """Return the span between two Unix times, shortened to start at the `oldest` sample."""
+def fitted_span(first: int, until: int, oldest: int | None, slot_seconds_min: int = 0) -> TimeSpan:
+    """Return a chart's time range from `first` to `until`, with a suitable slot length. If the
+    `oldest` sample is later than `first`, the range starts at that sample. All three are Unix
+    times."""
     first = min(max(first, oldest or 0), until - SPAN_SECONDS_MIN)
     wanted = max(slot_seconds_min, (until - first) / SLOTS_MAX)
     slot = next((slot for slot in SLOT_SECONDS if wanted <= slot), SLOT_SECONDS[-1])
-    return Span(first // slot * slot, (until // slot + 1) * slot, slot)
+    return TimeSpan(first // slot * slot, (until // slot + 1) * slot, slot)
 
 
 def runs(seconds: Iterable[int], slot_seconds: int) -> list[tuple[int, int]]:
@@ -106,7 +110,7 @@ class Line:
 
 
 def by_member(
-    samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
+    samples: Iterable[SlotSample], span: TimeSpan, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
     """Return one chart line per member, sorted by name. `pick` selects a sample's value."""
     values: dict[str, dict[int, float]] = defaultdict(dict)
@@ -123,7 +127,7 @@ def by_member(
 
 
 def max_over_members(
-    name: str, samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
+    name: str, samples: Iterable[SlotSample], span: TimeSpan, pick: Callable[[SlotSample], float]
 ) -> Line:
     """Return a chart line with the largest `pick(sample)` of all members in each time slot."""
     worst: dict[int, float] = {}
@@ -140,7 +144,7 @@ def free_percent(sample: SlotSample) -> float:
     )
 
 
-def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
+def answering(name: str, samples: Iterable[SlotSample], span: TimeSpan) -> Line:
     """Return a chart line: for each time slot, how many members responded to every poll."""
     counts: dict[int, int] = {}
     for sample in samples:

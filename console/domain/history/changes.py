@@ -26,10 +26,14 @@ the lease ended or a client deleted the key."""
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One fact about a change: a `difference`, a `remark`, or the `preview` of a whole value.
+    """One line of the description of a change. It shows one of these:
 
-    Repeated changes to the same `place` share one line. `times` is their number, and `first_old` is
-    the text that the oldest of them replaced."""
+    - `difference`: a changed field or word;
+    - `remark`: a note such as "Same value";
+    - `preview`: a summary of the whole value.
+
+    Repeated changes to the same field or word share one line. `times` counts them, and `first_old`
+    is the text before the oldest change."""
 
     key: bytes
     revision: int
@@ -57,8 +61,8 @@ class Line:
         """Whether this line and an `older` line with the same `place` changed the same field or
         word.
 
-        Words and list items can move to another position. So if `older` replaced one, this line
-        must have replaced the text that `older` wrote."""
+        For words and list items, the same position doesn't prove that, because they can move. So
+        their texts must also connect: "b to c" continues "a to b", but "x to c" doesn't."""
         difference = older.difference
         if difference is None or _is_named(difference):
             return True

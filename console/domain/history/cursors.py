@@ -29,15 +29,15 @@ class Cursor:
 @dataclass(frozen=True, slots=True)
 class Position:
     """A browser's progress in a watch, which it sends when it reconnects. `since` is the watch's
-    first revision. `counted` has the numbers of creates, puts and deletes shown."""
+    first revision. `event_counts` has the numbers of creates, puts and deletes shown."""
 
     cursors: tuple[Cursor, ...]
     since: int = 0
-    counted: tuple[int, int, int] = (0, 0, 0)
+    event_counts: tuple[int, int, int] = (0, 0, 0)
 
     @property
     def events(self) -> int:
-        return sum(self.counted)
+        return sum(self.event_counts)
 
     @property
     def last(self) -> int:
@@ -68,9 +68,10 @@ def starts(
 ) -> list[Cursor]:
     """Return the revision at which to start watching each of the `ranges`.
 
-    `seen` has the browser's progress in the ranges that it has watched so far. Each range starts at
-    the lowest revision among the cursors in `seen` that overlap it. If none overlaps, the cursors
-    in `fresh` are used in the same way."""
+    `seen` has the browser's progress in the ranges that it has watched so far. `fresh` has the
+    start revisions for ranges that are new. Each range starts at the lowest revision among the
+    cursors that overlap it: those in `seen` if there are any, otherwise those in `fresh`. A range
+    that no cursor overlaps is left out."""
     seen = tuple(seen)
     fresh = tuple(fresh)
     cursors = []
@@ -97,7 +98,7 @@ def pack(position: Position) -> str:
                 for cursor in position.cursors
             ],
             "since": str(position.since),
-            "counted": [str(number) for number in position.counted],
+            "counted": [str(number) for number in position.event_counts],
         },
         separators=(",", ":"),
     )

@@ -1,8 +1,11 @@
-"""Folds repeated changes into the rows of the History and Watch pages.
+"""Merges ("folds") repeated changes into one row of the History and Watch pages.
 
-Changes of the same kind to the same key share a row. Every change is compared with the version
-before it, and the row has a line for each field that any of them changed. So a controller's status
-update never hides the edit that caused it."""
+A key that changes every few seconds would otherwise fill the page. So changes of the same kind
+(create, change or delete) to the same key share a row.
+
+The row has a line for each field that any of its changes modified, so an important edit stays
+visible among later status updates. Fields that change very often, such as a timestamp, are called
+heartbeats and are listed last."""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ five minutes of heartbeats from 100 Kubernetes nodes take about four seconds."""
 @dataclass(slots=True)
 class Fold:
     """A row that stands for `times` changes. `entry` is the newest change, and `since` is the
-    revision of the oldest change. `places` has the lines of each `Line.place`, newest first."""
+    revision of the oldest change. `places` maps each changed field or word (`Line.place`) to the
+    lines that describe its changes, newest first."""
 
     entry: TimelineEntry
     places: dict[object, list[Line]]
@@ -140,8 +144,8 @@ class Timeline:
         siblings = self._key_rows[group]
         siblings[row.entry.first] = row
         if self._folds_folders and len(siblings) > FOLDER_ROWS_MAX:
-            newest, *others = siblings.values()
-            for other in others:
-                newest.absorb(other)
-                self.rows.remove(other)
+            newest, *older_rows = siblings.values()
+            for older in older_rows:
+                newest.absorb(older)
+                self.rows.remove(older)
             self._folder_rows[group] = newest

@@ -1,4 +1,5 @@
-"""The entries of the timeline: one summary for each revision, that is, for each request."""
+"""Summarizes events for the timeline, the console's list of changes. One request can change many
+keys in one revision, so the list has one entry for each revision."""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ BAR_WIDTH = 1000
 COMPACTED_WIDTH = 120
 """The width of the section for compacted revisions in the history page's timeline bar."""
 TICKS_MAX = 400
+RIGHT_MARGIN = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,8 @@ class Version:
 
 
 def versions(page: KeyVersions, current: Key | None, compacted: int) -> list[Version]:
-    """The rows for a page of changes, newest first."""
+    """Return the rows for a page of a key's changes, newest first. `current` is the key as it is
+    now, or None if it doesn't exist. `compacted` is the cluster's compact revision."""
     rows: list[Version] = []
     older = page.next_revision
     for event in reversed(page.events):
@@ -79,10 +81,13 @@ class Window:
 
 
 def window(compacted: int, newest: int, revisions: Iterable[int] = ()) -> Window:
+    """Lay out the timeline bar for a cluster with this compact revision and `newest` revision. The
+    uncompacted `revisions` get marks, whose x positions are `Window.ticks`."""
     start = COMPACTED_WIDTH if compacted else 0
     span = max(1, newest - compacted)
     inside = (revision for revision in revisions if compacted < revision <= newest)
     positions = {
-        start + (revision - compacted) * (BAR_WIDTH - start - 4) // span for revision in inside
+        start + (revision - compacted) * (BAR_WIDTH - start - RIGHT_MARGIN) // span
+        for revision in inside
     }
     return Window(compacted, newest, tuple(sorted(positions))[-TICKS_MAX:])

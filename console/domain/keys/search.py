@@ -1,6 +1,7 @@
-"""Searches keys and values for a text by scanning them, because etcd has no search.
+"""Searches keys and values for a text (the needle) by scanning them, because etcd has no search.
 
-The scan runs in steps. Each step reads a limited number of keys, all at the same revision."""
+A whole scan can take long, so it runs in steps. Each call of `scan` reads a limited number of keys,
+and returns the progress from which the next call continues. All steps read the same revision."""
 
 from __future__ import annotations
 
@@ -53,7 +54,7 @@ class Needle:
     following: tuple[bytes, ...] = ()
     """The parts after each wildcard. They must follow `data` in this order."""
     as_typed: Needle | None = None
-    """The same search with literal backslashes, which is how a value's page shows them."""
+    """A fallback search in which backslashes aren't escapes, for text copied from a value."""
 
     @classmethod
     def parse(cls, text: str, ignores_case: bool = False, in_values: bool = False) -> Needle:

@@ -1,8 +1,11 @@
 """Lists etcd's flat keys as a tree of folders, one folder at a time.
 
-A folder is just a common key prefix. When a read finds a subfolder, the next read skips to the
-first key after it. Each Range response counts all remaining keys (spec/kv.md R4), so a subfolder's
-key count is the difference of two counts. All reads use the same revision."""
+A folder is just a common key prefix. A subfolder may hold very many keys, so they aren't all read:
+when a Range response ends inside a subfolder, the next Range starts after that subfolder.
+
+The skipped keys can still be counted, because each response has the number of keys up to the end of
+its range (spec/kv.md R4). If 900 keys remain at the start of a subfolder and 200 after it, the
+subfolder has 700. All reads use the same revision."""
 
 from __future__ import annotations
 
@@ -68,25 +71,25 @@ def read_branch(
 ) -> Branch:
     """Read one page of the keys and subfolders directly below `prefix`, starting at the key
     `start`. The page ends early if `is_out_of_time()` returns true."""
-    level = _FolderListing(prefix, separator, nodes_max)
+    listing = _FolderListing(prefix, separator, nodes_max)
     keys = prefix_range(prefix)
     position: bytes | None = start or keys.start
     limit = MANY_KEYS // 4
     calls = 0
     total = 0
-    while position is not None and level.wants_more and calls < CALLS_MAX:
+    while position is not None and listing.wants_more and calls < CALLS_MAX:
         if calls and is_out_of_time():
             break
         if calls == CALLS_MAX - 1:
-            level.add_no_more()
+            listing.add_no_more()
         part = read(KeyRange(position, keys.end), limit, revision)
         calls += 1
         if calls == 1:
             revision = revision or part.newest
             total = part.count
-        position, was_skipped = level.take(part, position)
+        position, was_skipped = listing.take(part, position)
         limit = max(FEW_KEYS, limit // 2) if was_skipped else min(MANY_KEYS, limit * 2)
-    return Branch(prefix, tuple(level.nodes), total, revision, position, calls)
+    return Branch(prefix, tuple(listing.nodes), total, revision, position, calls)
 
 
 class _FolderListing:
@@ -117,12 +120,12 @@ class _FolderListing:
         """Add the tree rows for a Range response. Return the key at which to continue reading (None
         at the end), and whether that key skips the rest of a folder."""
         for number, key in enumerate(part.keys):
-            left = part.count - number
+            remaining = part.count - number
             folder = folder_of(key.key, self._prefix, self._separator)
             if self._keys_from_subfolder is not None:
                 if folder == self.nodes[-1].path:
                     continue
-                self._finish_subfolder(left)
+                self._finish_subfolder(remaining)
             if len(self.nodes) >= self._nodes_max:
                 return key.key, False
             if folder is None:
@@ -130,7 +133,7 @@ class _FolderListing:
             else:
                 folder_key = key if key.key == folder else None
                 self.nodes.append(Node(folder, folder[self._base :], True, folder_key))
-                self._keys_from_subfolder = left
+                self._keys_from_subfolder = remaining
         if not part.keys:
             self._finish_subfolder(0)
             return None, False
@@ -142,13 +145,13 @@ class _FolderListing:
             return beyond, True
         return (after(part.keys[-1].key), False) if part.has_more else (None, False)
 
-    def _finish_subfolder(self, left: int) -> None:
-        """Set the key count of the last listed subfolder, given that `left` keys come after it."""
+    def _finish_subfolder(self, remaining: int) -> None:
+        """Set the key count of the last listed subfolder, which `remaining` keys follow."""
         if self._keys_from_subfolder is None:
             return
         last = self.nodes[-1]
         self.nodes[-1] = Node(
-            last.path, last.name, True, last.key, self._keys_from_subfolder - left
+            last.path, last.name, True, last.key, self._keys_from_subfolder - remaining
         )
         self._keys_from_subfolder = None
 

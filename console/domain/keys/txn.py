@@ -10,7 +10,7 @@ from kvserver.client.txn import Compare, Delete, Operation, Put
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class OperationResult:
     """The result of one operation of a transaction. `count` is the number of keys that matched or
     were deleted. For a get, `keys` has the first matching keys."""
 
@@ -23,7 +23,7 @@ class Answer:
 class TxnResult:
     succeeded: bool
     revision: int
-    answers: tuple[Answer, ...]
+    answers: tuple[OperationResult, ...]
     cluster_id: int = 0
 
     @property

@@ -32,7 +32,7 @@ class ViewOptions:
 
     @classmethod
     def from_query(cls, query: Mapping[str, str]) -> ViewOptions:
-        """Read the options from URL parameters. Raises BadAddress."""
+        """Read the options from URL parameters. Raises BadAddress if a value is invalid."""
         text = query.get("sep", "")
         separator = b"" if text == FLAT else bytes_of(text) or SEPARATOR
         return cls(separator, number_of(query.get("rev", "")), query.get("read") == "serializable")
@@ -74,7 +74,7 @@ PLAIN = ViewOptions()
 
 
 def bytes_of(text: str) -> bytes:
-    """Convert text with escapes (byte_text.py) to bytes. Raises BadAddress."""
+    """Convert text with escapes (byte_text.py) to bytes. Raises BadAddress for a bad escape."""
     try:
         return parse(text)
     except ValueError as error:
@@ -82,7 +82,8 @@ def bytes_of(text: str) -> bytes:
 
 
 def number_of(text: str) -> int:
-    """Parse a revision, count or ID from a URL. An empty text is 0. Raises BadAddress."""
+    """Parse a revision, count or ID from a URL. An empty text is 0. Raises BadAddress unless the
+    text is a whole number from 0 to INT64_MAX."""
     if not text:
         return 0
     if not (text.isascii() and text.isdecimal()) or len(text) > 19 or int(text) > INT64_MAX:

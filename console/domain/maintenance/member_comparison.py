@@ -1,9 +1,10 @@
-"""Compares one key on all members.
+"""Compares one key on all members, to tell a member that lags from one with different data.
 
-A linearizable read is confirmed by a quorum and is the same on all members; a serializable one
-returns what a member has applied, which may be out of date (spec/kv.md R12). Whether members have
-*different* data can only be determined by reading all of them at one revision.
-"""
+The key is read from each member in three ways:
+
+- serializable: returns what the member has applied, which may be out of date (spec/kv.md R12);
+- linearizable: is confirmed by a quorum, so it must be up to date;
+- pinned: reads all members at the same revision, so the results must be equal."""
 
 from __future__ import annotations
 
@@ -15,8 +16,8 @@ from console.domain.records import Key
 
 @dataclass(frozen=True, slots=True)
 class MemberAnswer:
-    """A member's response to a read: the revision of its store, and the key; None if the key
-    doesn't exist."""
+    """A member's response to a read. `revision` is the revision of its store, and `key` is None if
+    the key doesn't exist. If the read failed, `failure` says why."""
 
     revision: int = 0
     key: Key | None = None
@@ -54,7 +55,9 @@ class ComparedReading:
 
     reading: Reading
     differs: bool
+    """Whether the pinned read differs from the most common result."""
     is_old: bool
+    """Whether the serializable read returned an outdated version of the key."""
     behind: int
     """By how many revisions this member's serializable read lags behind the newest member's."""
 
@@ -100,12 +103,15 @@ def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str
             f"The members disagree about this key at revision {pinned_at}. "
             "Compare their hashes first."
         )
-    seen = max(row.reading.serializable.revision for row in rows)
-    lower = [row.reading.label for row in rows if 0 < row.reading.linearizable.revision < seen]
-    if lower:
+    # The linearizable reads came last, so they must include every revision that was read before.
+    newest_revision = max(row.reading.serializable.revision for row in rows)
+    lacking_members = [
+        row.reading.label for row in rows if 0 < row.reading.linearizable.revision < newest_revision
+    ]
+    if lacking_members:
         return "danger", (
-            f"The members' data differs: revision {seen} is missing on {', '.join(lower)}. "
-            "Compare their hashes."
+            f"The members' data differs: revision {newest_revision} is missing on "
+            f"{', '.join(lacking_members)}. Compare their hashes."
         )
     level = "ok"
     sentences = [f"At revision {pinned_at} all {len(answered)} members agree."]

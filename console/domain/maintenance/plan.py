@@ -30,8 +30,8 @@ class Sizes:
 
 
 def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
-    """List the members to defragment: followers, then the leader. Learners reject the request
-    (spec/cluster.md §3.7)."""
+    """List the members to defragment: followers, then the leader. Learners are left out, because
+    they reject the request (spec/cluster.md §3.7)."""
     return sorted((row for row in rows if not row.member.is_learner), key=lambda row: row.is_leader)
 
 
@@ -72,10 +72,10 @@ def problems(health: Health) -> dict[str, str]:
 
 def stops_writes(health: Health, member: Member) -> bool:
     """Whether the cluster has no quorum while this member is defragmented."""
-    others = [
+    other_voters = [
         row for row in health.rows if not row.member.is_learner and row.member.id != member.id
     ]
-    return sum(row.can_acknowledge for row in others) < health.quorum
+    return sum(row.can_acknowledge for row in other_voters) < health.quorum
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +124,10 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
         )
     if not is_same_revision or len({result.hash for result in answered}) > 1:
         if agreeing := majority(hashes):
-            others = ", ".join(result.label for result in answered if result.label not in agreeing)
-            return "danger", f"The data of {others} differs from that of the majority."
+            minority = ", ".join(
+                result.label for result in answered if result.label not in agreeing
+            )
+            return "danger", f"The data of {minority} differs from that of the majority."
         return "danger", "The members hold different data, and no majority agrees."
     if len(answered) < len(hashes):
         return (

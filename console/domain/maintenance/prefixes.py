@@ -1,4 +1,4 @@
-"""Groups keys by prefix, to a given depth.
+"""Sums statistics about keys, such as their sizes, for groups of keys with the same prefix.
 
 The group of a key at depth n is its first n segments that end with a slash, or as many as it has.
 `/registry/pods/default/a` is in `/registry/` at depth 1 and in `/registry/pods/` at depth 2. A key

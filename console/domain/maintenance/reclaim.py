@@ -51,8 +51,8 @@ class Reclaim:
             self.steps.append((revision, self.history_bytes))
 
     def freed_at(self, revision: int) -> int | None:
-        """The bytes that a compaction at `revision` frees, rounded down to a step. None if the
-        revision is newer than the measurement."""
+        """Return the bytes that a compaction at `revision` frees, or None if the revision is newer
+        than the measurement. The result can be up to 2 % too low (see STEP_FACTOR)."""
         if revision > self.newest:
             return None
         if revision == self.newest:

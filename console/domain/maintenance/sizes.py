@@ -1,7 +1,8 @@
 """Explains why a database is large, from the space used by each key prefix.
 
 Live keys are measured by reading all keys, and old versions by replaying the uncompacted history.
-Sizes are those of the records in the file (reclaim.py), so they compare with the file's size."""
+Sizes are those of the records in the file (reclaim.py), so they can be compared with the file's
+size."""
 
 from __future__ import annotations
 
@@ -100,7 +101,10 @@ class FileSizes:
 @dataclass(frozen=True, slots=True)
 class Finding:
     """One reason why a database is large. `action` names the suggested remedy: free_space,
-    keys (browse `prefix`), leases, or none."""
+    keys (browse `prefix`), leases, or none.
+
+    In a finding about a `prefix`, the `description` continues a sentence that starts with the
+    prefix: "is rewritten often: …"."""
 
     level: str
     description: str
@@ -111,8 +115,10 @@ class Finding:
 def findings(
     files: Sequence[FileSizes], groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
 ) -> list[Finding]:
-    """Return the reasons for the database's size, the most serious first. `groups` must be sorted
-    by size, the largest first."""
+    """Return the reasons for the database's size, the most serious first.
+
+    `groups` has the usage of each prefix, and must be sorted by size, the largest first.
+    `window_revisions` is the number of revisions since the last compaction."""
     reasons = [
         *_largest_prefix_findings(groups),
         *_file_findings(files),
@@ -227,7 +233,8 @@ class Segment:
 
 
 def bar(parts: Sequence[tuple[str, int]], total_amount: int) -> list[Segment]:
-    """Divide a bar into proportional segments. Every part that isn't zero gets a visible width."""
+    """Divide a bar into one segment for each (kind, amount) in `parts`. The whole bar stands for
+    `total_amount`. Every part that isn't zero gets a visible width."""
     segments = []
     x = 0
     for kind, amount in parts:

@@ -1,9 +1,13 @@
-"""Splits a member's database into current values, history and free pages, and proposes a compaction
-that makes room and keeps as much history as possible.
+"""Shows what fills a member's database, and proposes a compaction that frees enough space.
 
-The size after a defragmentation can only be estimated. The measured records are a lower bound. The
-reported size in use is an upper bound, because it includes the unused parts of pages. Removing data
-is proposed only if even the lower bound is too large."""
+The file holds current values, history, overhead and free pages. Its size after a defragmentation
+can only be estimated:
+
+- The lower bound is the measured size: the sum of the records that the size scan has counted.
+- The upper bound is the size in use that the member reports. It includes unused parts of pages.
+
+To keep as much history as possible, a compaction is proposed only if even the lower bound is too
+large. Constants with SHARE in their names are fractions of the quota."""
 
 from __future__ import annotations
 
@@ -122,8 +126,10 @@ class Space:
         used = self.sizes.in_use_bytes
         if self.reclaim is None or not self.may_need_more_than_defragmenting:
             return 0
-        goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
-        if self.current_bytes > goal * quota:
+        # Compacting helps only if it can get a full database below the limit for NOSPACE, or an
+        # almost full database below the limit for the warning.
+        share_max = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
+        if self.current_bytes > share_max * quota:
             return 0
         target = max(TARGET_SHARE * quota, (self.current_bytes + QUOTA_SHARE_MAX * quota) / 2)
         return self.reclaim.revision_freeing((used - int(target)) * self.measured_bytes // used)

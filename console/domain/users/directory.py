@@ -2,7 +2,10 @@
 
 `decide` follows the server's rules (spec/auth.md §4 "Evaluation of a user's rights"). The user's
 roles together must cover the whole key range. Write permission doesn't imply read permission. The
-role root may do everything."""
+role root may do everything.
+
+Terms: the directory is all users and roles of a cluster, a right is read or write, and a span is a
+key range."""
 
 from __future__ import annotations
 
@@ -104,7 +107,8 @@ class Directory:
         return len(self.roles) + self.roles_left_out
 
     def roles_of(self, user: EtcdUser) -> tuple[EtcdRole, ...]:
-        """The roles of a user. A user can have the role root although it was never added
+        """Return the roles of a user. A role that isn't in `self.roles` is returned without
+        permissions. For example, etcd lets a user have the role root without creating that role
         (spec/auth.md §3)."""
         by_name = {role.name: role for role in self.roles}
         return tuple(by_name.get(name, EtcdRole(name)) for name in user.roles)
@@ -169,16 +173,18 @@ def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
         return Decision(right, span, True, is_root=True)
     grants = [Grant(role.name, permission) for role in roles for permission in role.permissions]
     matching = [grant for grant in grants if right in grant.permission.rights]
-    others = [grant for grant in grants if right not in grant.permission.rights]
+    wrong_kind = [grant for grant in grants if right not in grant.permission.rights]
     pieces = tuple(
-        piece if piece.grant else Piece(piece.span, None, _overlapping_grants(piece.span, others))
+        piece
+        if piece.grant
+        else Piece(piece.span, None, _overlapping_grants(piece.span, wrong_kind))
         for piece in cut(span, matching)
     )
     return Decision(right, span, all(piece.grant for piece in pieces), False, pieces)
 
 
-def _overlapping_grants(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
-    return tuple(grant for grant in others if grant.permission.span.overlaps(span))
+def _overlapping_grants(span: Span, grants: Sequence[Grant]) -> tuple[Grant, ...]:
+    return tuple(grant for grant in grants if grant.permission.span.overlaps(span))
 
 
 def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:

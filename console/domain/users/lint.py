@@ -30,8 +30,8 @@ LEVELS = (DANGER, WARN, NOTE)
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A possible problem with users or roles. `user`, `role` and `permission` identify its subject,
-    if it has one."""
+    """A possible problem with users or roles. `rule` is the ID of the check, and `what` describes
+    the problem. `user`, `role` and `permission` identify its subject, if it has one."""
 
     rule: str
     level: str
@@ -110,16 +110,16 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
     """Report a role's permissions that its other permissions cover completely or partly."""
     for permission in role.permissions:
         span = permission.span
-        others = tuple(other for other in role.permissions if other is not permission)
+        siblings = tuple(other for other in role.permissions if other is not permission)
         if span.is_empty or role.is_root:
             continue
-        rest = EtcdRole(role.name, others)
+        rest = EtcdRole(role.name, siblings)
         if all(decide([rest], right, span).is_allowed for right in permission.rights):
             what = "The other permissions of this role already cover it, so it has no effect."
             remedy = "Revoke it, or revoke the others if you only need this one."
             yield Finding("redundant", NOTE, what, remedy, role=role.name, permission=permission)
             continue
-        overlapping = [other for other in others if _overlap_partly(permission, other)]
+        overlapping = [other for other in siblings if _overlap_partly(permission, other)]
         if overlapping:
             what = (
                 f"It overlaps with {show(overlapping[0].key)} of the same role. If you revoke one, "

@@ -1,7 +1,7 @@
-"""The permissions that a request requires.
+"""Lists the permissions that an etcd request requires, and checks them against a user's roles.
 
-A request is allowed if all required permissions are granted (spec/auth.md §3).
-"""
+The permission tester page uses this to explain why a request would be allowed or denied. A request
+is allowed if all required permissions are granted (spec/auth.md §3)."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def requirements_of(
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class RequestDecision:
     """The result of a permission check. `parts` pairs each permission that the request needs with
     the decision for the user."""
 
@@ -96,8 +96,8 @@ class Answer:
         return any(decision.is_root for _, decision in self.parts)
 
 
-def evaluate(roles: Sequence[EtcdRole], requirements: Iterable[Requirement]) -> Answer:
-    return Answer(
+def evaluate(roles: Sequence[EtcdRole], requirements: Iterable[Requirement]) -> RequestDecision:
+    return RequestDecision(
         tuple(
             (requirement, decide(roles, requirement.right, requirement.span))
             for requirement in requirements
@@ -106,7 +106,10 @@ def evaluate(roles: Sequence[EtcdRole], requirements: Iterable[Requirement]) -> 
 
 
 def sufficient_roles(
-    held: Sequence[EtcdRole], others: Iterable[EtcdRole], requirements: Sequence[Requirement]
+    held: Sequence[EtcdRole], candidates: Iterable[EtcdRole], requirements: Sequence[Requirement]
 ) -> tuple[str, ...]:
-    """The names of the roles in `others` that would each allow the request if added to `held`."""
-    return tuple(role.name for role in others if evaluate((*held, role), requirements).is_allowed)
+    """Return the names of the `candidates` that would each allow the request, if granted in
+    addition to the roles that the user already has (`held`)."""
+    return tuple(
+        role.name for role in candidates if evaluate((*held, role), requirements).is_allowed
+    )

@@ -1,7 +1,8 @@
 """Computes where the key browser starts for a user who may read only some key ranges.
 
 The browser can only open a prefix or a single key, so each readable range is split into prefixes
-and keys. A range that would need too many is displayed without links."""
+and keys, called roots. For example, the range from /a to /c has the prefixes /a and /b. A range
+that would need more than PIECES_MAX roots is displayed without links."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ SHAPES = {
 
 def bounds(shape: str, key: bytes, end: bytes = b"") -> tuple[bytes, bytes]:
     """Convert a form's range to etcd's `key` and `range_end`. `shape` is one of SHAPES. Raises
-    ValueError for missing input."""
+    ValueError if input is missing, or the end isn't after the start."""
     if shape not in SHAPES:
         raise ValueError("choose a range type")
     if shape == "all" or (not key and shape in {"prefix", "from"}):

@@ -1,7 +1,8 @@
 """Formats stored values for display, for example as JSON, YAML, text or a hex dump.
 
-Their output is only for display; editing starts from the original bytes. A page shows the first
-decoder that fits the value and links to the others.
+etcd doesn't store a value's format, so each format has a `Decoder` that tests whether a value fits
+it. A page shows the output of the first decoder that fits, and links to the other fitting decoders.
+This output is only for display; editing starts from the original bytes.
 """
 
 from __future__ import annotations
@@ -38,10 +39,13 @@ YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
 
 MANAGED_FIELDS = (
-    re.compile(r'^(  <span class="nt">managedFields</span>:)\n((?:  [- ] .*\n)+)', re.MULTILINE),
     re.compile(
-        r'^(<span class="w"> {4}</span><span class="nt">(?:"|&quot;)managedFields\b.*)\n'
-        r'((?:<span class="w"> {6}.*\n)+)',
+        r'^(?P<title>  <span class="nt">managedFields</span>:)\n(?P<content>(?:  [- ] .*\n)+)',
+        re.MULTILINE,
+    ),
+    re.compile(
+        r'^(?P<title><span class="w"> {4}</span><span class="nt">(?:"|&quot;)managedFields\b.*)\n'
+        r'(?P<content>(?:<span class="w"> {6}.*\n)+)',
         re.MULTILINE,
     ),
 )
@@ -77,10 +81,10 @@ class Decoder:
 
 
 def editable_text(value: bytes) -> str | None:
-    """The value as text, if a browser's text area changes nothing but its line endings; else None.
+    """Return the value as text for a browser's text area, or None if editing there would damage it.
 
-    Form submission turns a lone carriage return into a line break, and an HTML parser replaces NUL.
-    """
+    The value must be UTF-8 without NUL, which an HTML parser replaces, and without a lone carriage
+    return, which form submission turns into a line break."""
     if value.count(b"\r") != value.count(b"\r\n") or b"\0" in value:
         return None
     try:
@@ -119,6 +123,7 @@ def visible(text: str) -> str:
 
 
 HIDDEN = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
+"""The Unicode categories to escape: control, format, surrogate, line and paragraph separator."""
 
 
 class _EscapeTable(dict[int, int | str]):
@@ -139,7 +144,8 @@ def _escape_char(char: str) -> str:
 
 
 def json_text(value: bytes) -> str:
-    """Format valid JSON as pages show it, up to about SHOWN_BYTES_MAX. Raises RecursionError."""
+    """Format valid JSON as pages show it, up to about SHOWN_BYTES_MAX. Raises RecursionError if it
+    is nested too deeply."""
     # Numbers keep their digits: parsed as text and written back, never through a float.
     tree = json.loads(
         value, parse_float=_JsonNumber, parse_int=_JsonNumber, object_pairs_hook=_JsonObject
@@ -163,7 +169,8 @@ def _collapse_managed_fields(html: str) -> str:
     HTML, so that a copy of the value includes them."""
     for pattern in MANAGED_FIELDS:
         html = pattern.sub(
-            r"<details><summary>\1<span hidden>\n</span></summary>\2</details>", html
+            r"<details><summary>\g<title><span hidden>\n</span></summary>\g<content></details>",
+            html,
         )
     return html
 
@@ -300,7 +307,8 @@ def is_kubernetes(value: bytes) -> bool:
 
 def decode_kubernetes(value: bytes) -> Decoded:
     """Show a Kubernetes object like `kubectl get -o yaml`. The text values of a Secret are shown
-    under `stringData`; its binary values stay in base64. Raises ObjectError."""
+    under `stringData`; its binary values stay in base64. Raises ObjectError if the value can't be
+    decoded."""
     text = to_yaml(readable_object(value))
     if len(text) > YAML_BYTES_MAX:
         return _cut_text(text, len(value))

@@ -134,9 +134,9 @@ def _changed_words(old: list[str], new: list[str]) -> tuple[list[range], list[ra
     """Compare the words of two lines. Return the indexes of the changed words in `old` and in
     `new`."""
     start = _common_length(old, new)
-    end = _common_length(old[start:][::-1], new[start:][::-1])
-    old = old[start : len(old) - end]
-    new = new[start : len(new) - end]
+    suffix_length = _common_length(old[start:][::-1], new[start:][::-1])
+    old = old[start : len(old) - suffix_length]
+    new = new[start : len(new) - suffix_length]
     if max(len(old), len(new)) > MATCHED_WORDS_MAX:
         return [range(start, start + len(old))], [range(start, start + len(new))]
     old_spans = []

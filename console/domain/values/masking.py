@@ -1,9 +1,8 @@
-"""Decides for each request whether secrets are masked (kvserver/admin/values/secret_masks.py finds
-them).
+"""Hides secrets, such as passwords, in the values that a page shows.
 
-The helpers that render values (summaries, decoders, diffs, commands) call `masked`, so a page is
-masked by default. A request lifts the mask only after writing an audit row (`audit_log.reveal`).
-"""
+kvserver/admin/values/secret_masks.py finds the secrets. This module decides for each HTTP request
+whether to mask them. The helpers that render values call `masked`, so a page is masked by default.
+A request can show secrets only after recording that in the audit log (`audit_log.reveal`)."""
 
 from __future__ import annotations
 

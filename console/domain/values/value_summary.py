@@ -39,6 +39,8 @@ class Summary:
 
 
 def summary_of(value: bytes, key: bytes = b"") -> Summary:
+    """Describe a value in one line, with secrets masked. An extension of `key`, such as .yaml,
+    helps to name the format."""
     if value.startswith(MAGIC):
         try:
             return Summary(_object(decode(value)))
@@ -57,7 +59,8 @@ def _label(key: bytes, start: bytes) -> str:
         return "JSON"
     if BINARY.search(start):
         return "Binary"
-    return EXTENSIONS.get(key.rpartition(b".")[2].lower(), "Text")
+    _, _, extension = key.rpartition(b".")
+    return EXTENSIONS.get(extension.lower(), "Text")
 
 
 def _one_line(value: bytes) -> str:

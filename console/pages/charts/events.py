@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 
 from django.db.models import Q
 
-from console.domain.charts.series import SlotSample, Span, runs
+from console.domain.charts.series import SlotSample, TimeSpan, runs
 from console.models import Alert, AuditRow, Cluster, LeaderChange
 
 EVENTS_MAX = 60
@@ -59,7 +59,9 @@ def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
     ]
 
 
-def sample_events(samples: Sequence[SlotSample], span: Span, alerts: list[Event]) -> list[Event]:
+def sample_events(
+    samples: Sequence[SlotSample], span: TimeSpan, alerts: list[Event]
+) -> list[Event]:
     """Return the events that only the samples show: periods without samples, and outages of a
     member. An outage is left out if one of `alerts` started at about the same time."""
     names = {sample.member: sample.name for sample in samples if sample.is_up}
@@ -77,7 +79,7 @@ def sample_events(samples: Sequence[SlotSample], span: Span, alerts: list[Event]
     return outages[-EVENTS_MAX:] + gaps[-EVENTS_MAX:]
 
 
-def change_events(cluster: Cluster, span: Span) -> list[Event]:
+def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
     """The maintenance that was done through the console, and the leader changes."""
     period = _time(span.first), _time(span.until)
     rows = AuditRow.objects.filter(MAINTENANCE_FILTER, cluster=cluster, at__range=period)

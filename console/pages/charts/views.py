@@ -20,7 +20,7 @@ from django.shortcuts import render
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.byte_size import bytesize
 from console.domain.charts import series
-from console.domain.charts.series import Line, SlotSample, Span
+from console.domain.charts.series import Line, SlotSample, TimeSpan
 from console.domain.cluster.verdict import LINKS, MEMBERS
 from console.domain.roles import Role
 from console.models import Cluster, Sample
@@ -182,7 +182,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     }
 
 
-def _span_of(cluster: Cluster, first: int, until: int, *, now: int, is_zoomed: bool) -> Span:
+def _span_of(cluster: Cluster, first: int, until: int, *, now: int, is_zoomed: bool) -> TimeSpan:
     """Divide a period into time slots. Unless the user has zoomed, start at the oldest sample."""
     oldest = _sample_rows(cluster).filter(second__gte=first).aggregate(at=Min("second"))["at"]
     is_coarse = max(first, oldest or 0) < now - FINE_KEPT_SECONDS
@@ -195,7 +195,7 @@ def _sample_rows(cluster: Cluster) -> QuerySet[Sample]:
     return Sample.objects.filter(cluster=cluster, grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS))
 
 
-def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
+def samples(cluster: Cluster, span: TimeSpan) -> list[SlotSample]:
     """Return one sample for each member and time slot, with the maximum of each metric."""
     rows = _sample_rows(cluster).filter(second__gte=span.first, second__lt=span.until)
     return [
@@ -210,7 +210,9 @@ def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     ]
 
 
-def charts_of(slot_samples: list[SlotSample], span: Span, size: Line, quota: int) -> list[Chart]:
+def charts_of(
+    slot_samples: list[SlotSample], span: TimeSpan, size: Line, quota: int
+) -> list[Chart]:
     """The charts of the whole cluster. `size` is the size of the largest database file over time,
     and `quota` is its limit in bytes."""
 
@@ -249,7 +251,7 @@ def charts_of(slot_samples: list[SlotSample], span: Span, size: Line, quota: int
     ]
 
 
-def member_charts(slot_samples: list[SlotSample], span: Span) -> list[Chart]:
+def member_charts(slot_samples: list[SlotSample], span: TimeSpan) -> list[Chart]:
     """The charts of one member, from its samples."""
 
     def line(name: str, field: str) -> Line:

@@ -20,7 +20,7 @@ from console.domain.users.directory import EtcdRole, EtcdUser
 from console.domain.users.lint import LEVELS, lint
 from console.domain.users.required_permissions import (
     VERBS,
-    Answer,
+    RequestDecision,
     Requirement,
     checks_whole_watch,
     evaluate,
@@ -140,7 +140,7 @@ def _answer_context(
     }
 
 
-def _missing_permissions(answer: Answer) -> list[tuple[str, Span]]:
+def _missing_permissions(answer: RequestDecision) -> list[tuple[str, Span]]:
     """Return the permission type and the nearest missing range for each unmet requirement."""
     return [
         (requirement.right, decision.first_missing)

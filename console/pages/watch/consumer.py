@@ -132,7 +132,7 @@ class WatchConsumer(LiveConsumer):
             position = (
                 received
                 if received.cursors
-                else Position(cursors, received.since, received.counted)
+                else Position(cursors, received.since, received.event_counts)
             )
             feed.start()
             await self._stream_events(self.as_request(account), feed, scope, position)

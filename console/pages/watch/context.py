@@ -216,7 +216,7 @@ def counts_html(counts: Counts, position: Position, export: str | None) -> str:
 
 def position_after(position: Position, batch: EventBatch) -> Position:
     """Return the browser's watch position after it has shown the events in `batch`."""
-    creates, puts, deletes = position.counted
+    creates, puts, deletes = position.event_counts
     total = batch.total
     return Position(
         tuple(Cursor(keys, revision) for keys, revision in batch.reached),

@@ -9,7 +9,7 @@ from console.domain.charts.series import (
     GROWTH_WINDOW_SECONDS,
     Line,
     SlotSample,
-    Span,
+    TimeSpan,
     answering,
     by_member,
     free_percent,
@@ -23,7 +23,7 @@ from console.domain.charts.series import (
 from kvserver.limits import REVISIONS_PER_SECOND
 
 MIB = 1024 * 1024
-SPAN = Span(0, 600, 60)
+SPAN = TimeSpan(0, 600, 60)
 
 
 def sample(second: int, member: str = "a", **figures) -> SlotSample:
@@ -46,10 +46,10 @@ def values(line: Line) -> list[float | None]:
 
 def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
     rows = [sample(0), sample(60, is_up=False), sample(120, "b", revision=9)]
-    a, b = by_member(rows, Span(0, 180, 60), lambda item: item.revision)
+    a, b = by_member(rows, TimeSpan(0, 180, 60), lambda item: item.revision)
     assert (a.name, values(a)) == ("A", [1, None, None])
     assert (b.name, values(b)) == ("B", [None, None, 9])
-    worst = max_over_members("x", rows, Span(0, 180, 60), lambda item: item.revision)
+    worst = max_over_members("x", rows, TimeSpan(0, 180, 60), lambda item: item.revision)
     assert values(worst) == [1, None, 9]
 
 
@@ -96,7 +96,7 @@ def test_growth_towards_the_quota_is_reported() -> None:
 
 
 def test_member_that_missed_a_poll_is_not_counted_as_responding() -> None:
-    span = Span(0, 60, 30)
+    span = TimeSpan(0, 60, 30)
     rows = [
         sample(0, "a"),
         sample(0, "b", was_down=True),
