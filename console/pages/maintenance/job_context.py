@@ -1,4 +1,7 @@
-"""Prepares the status of a maintenance job for display and for live updates."""
+"""Prepares the status of a maintenance job for display and for live updates.
+
+A job, such as a snapshot or "Free up space", stores its progress in `job.steps`, with one
+dictionary for each step. This module converts the steps to the values that the templates show."""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ LEVELS = {
     "aborted": "warn",
     "interrupted": "warn",
 }
+"""The severity with which each state of a job or a step is displayed."""
 
 
 RESULT_LINKS: dict[str, tuple[str, str]] = {
@@ -39,7 +43,11 @@ RESULT_LINKS: dict[str, tuple[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class DisplayedStep:
-    """One step of a job, prepared for display."""
+    """One step of a job, prepared for display.
+
+    `member` is the name of the member that the step works on, or a title such as "Compact the
+    history". `done` and `total` count the step's progress. `before` and `after` are the sizes of
+    the member's database, and `expected_bytes` is the estimated file size after defragmentation."""
 
     member: str
     id: str
@@ -54,7 +62,7 @@ class DisplayedStep:
     expected_bytes: int | None = None
 
     @property
-    def share(self) -> float:
+    def completed_fraction(self) -> float:
         """The completed fraction of this step, from 0 to 1."""
         if self.state == "running":
             return min(1.0, self.done / self.total) if self.total else 0.0
@@ -146,7 +154,9 @@ def job_context(job: Job) -> dict[str, Any]:
         "level": LEVELS.get(state, ""),
         "steps": steps,
         "settled": finished_count,
-        "percent": int(100 * sum(step.share for step in steps) / len(steps)) if steps else 0,
+        "percent": int(100 * sum(step.completed_fraction for step in steps) / len(steps))
+        if steps
+        else 0,
         "freed_bytes": sum(step.freed_bytes for step in steps),
         "is_running": state == Job.State.RUNNING,
         "counts_bytes": job.kind == Job.Kind.SNAPSHOT,

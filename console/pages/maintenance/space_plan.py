@@ -1,4 +1,11 @@
-"""The form that chooses how to free up space, and the effect of that choice."""
+"""Plans how to free up space in a cluster's databases, by compacting and defragmenting them.
+
+- `Usage` describes the space that the databases use now.
+- `SpaceForm` validates the user's choice of a revision and of members.
+- `SpacePlan` predicts the effect of that choice, so that the user can see it before confirming.
+
+The bytes that a compaction frees are known only after a size scan, a job that reads the key history
+and measures it."""
 
 from __future__ import annotations
 
@@ -28,7 +35,7 @@ MEASUREMENT_AGE_MAX = timedelta(hours=1)
 
 
 @dataclass(frozen=True, slots=True)
-class Retained:
+class RetainedHistory:
     """The revision of a cluster's last compaction, and its newest revision."""
 
     compacted: int
@@ -36,10 +43,11 @@ class Retained:
 
     @property
     def first(self) -> int:
+        """The oldest revision that can still be read."""
         return max(self.compacted, 1)
 
 
-def _measured_history(request: ConsoleRequest, retained: Retained) -> Reclaim | None:
+def _measured_history(request: ConsoleRequest, retained: RetainedHistory) -> Reclaim | None:
     """The result of a recent size scan, if the cluster still has the history that it measured."""
     since = max(request.cluster.changed_at, now() - MEASUREMENT_AGE_MAX)
     jobs = visible_jobs(request.cluster, request.user)
@@ -59,11 +67,13 @@ class Usage:
     """The space that a cluster's databases use.
 
     `quotas` maps the ID of each responding member to its quota in bytes. If the history can't be
-    read, `retained` is None and `unknown_because` is the reason."""
+    read, `retained` is None and `unknown_because` is the reason.
+
+    `reclaim` says how many bytes a compaction frees, and is None without a recent size scan."""
 
     poll: Poll
     quotas: dict[int, int]
-    retained: Retained | None = None
+    retained: RetainedHistory | None = None
     unknown_because: str = ""
     reclaim: Reclaim | None = None
 
@@ -76,7 +86,7 @@ class Usage:
             return cls(poll, quotas, None, "the console can't reach a quorum")
         try:
             newest, compacted = request.reader.retained(EVERYTHING)
-            retained = Retained(compacted, newest)
+            retained = RetainedHistory(compacted, newest)
             return cls(poll, quotas, retained, reclaim=_measured_history(request, retained))
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
@@ -89,6 +99,7 @@ class Usage:
 
     @property
     def is_full(self) -> bool:
+        """Whether a NOSPACE alarm is active."""
         return bool(nospace_alarms(self.health))
 
     @property
@@ -131,6 +142,10 @@ class SpaceForm(Form):
         self._usage = usage
 
     def clean_revision(self) -> int:
+        """Return the revision to compact at, or 0 for no compaction.
+
+        Raises `ValidationError` if the history can't be read or can't be compacted at that
+        revision."""
         revision: int = self.cleaned_data["revision"]
         retained = self._usage.retained
         if not revision:
@@ -176,7 +191,7 @@ class SpacePlan:
         return self.usage.is_full and bool(self.members) and not self.is_one_member
 
     @property
-    def despite(self) -> dict[str, str]:
+    def accepted_problems(self) -> dict[str, str]:
         """The cluster's current problems, which the user accepts by confirming the plan."""
         return problems(self.usage.health)
 
@@ -215,6 +230,7 @@ class SpacePlan:
 
     @property
     def after_percent(self) -> int:
+        """`after_bytes` as a percentage of the quota."""
         return self.usage.fullest.percent(self.after_bytes) if self.usage.fullest else 0
 
     @property
@@ -223,10 +239,12 @@ class SpacePlan:
 
     @property
     def stays_full(self) -> bool:
+        """Whether the database stays full even if it shrinks to its smallest estimated size."""
         return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes_min))
 
     @property
     def may_stay_full(self) -> bool:
+        """Whether the database stays full if it shrinks only to its largest estimated size."""
         return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes))
 
     @property
@@ -254,10 +272,10 @@ class SpacePlan:
         return [row for row in in_order(self.usage.health.rows) if not row.is_usable]
 
     @property
-    def pausing(self) -> list[Member]:
+    def pausing_members(self) -> list[Member]:
         """The members that may not respond while they are defragmented."""
         return [member for member in self.members if not member.runs_keydeck]
 
     @property
     def stops_writes(self) -> bool:
-        return any(stops_writes(self.usage.health, member) for member in self.pausing)
+        return any(stops_writes(self.usage.health, member) for member in self.pausing_members)

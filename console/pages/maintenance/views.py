@@ -33,8 +33,8 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
 
     Until the user submits the form, the plan compacts only as much history as necessary."""
     usage = Usage.read(request)
-    needed = usage.fullest.proposed_revision() if usage.fullest else 0
-    proposal = {"defragment": "on", "revision": str(needed or "")}
+    proposed_revision = usage.fullest.proposed_revision() if usage.fullest else 0
+    proposal = {"defragment": "on", "revision": str(proposed_revision or "")}
     form = SpaceForm(request, request.GET if "revision" in request.GET else proposal, usage=usage)
     plan = form.plan()
     context = page_context("maintenance") | live_context(request, usage)
@@ -54,8 +54,8 @@ def _suggestions(request: ConsoleRequest, usage: Usage) -> list[tuple[str, int]]
     retained = usage.retained
     if retained is None:
         return []
-    fitting = usage.fullest.fitting_revision() if usage.fullest else 0
-    choices = [("as much as fits", fitting), *revisions_before(request.cluster)]
+    fitting_revision = usage.fullest.fitting_revision() if usage.fullest else 0
+    choices = [("as much as fits", fitting_revision), *revisions_before(request.cluster)]
     if usage.reclaim:
         choices.append(("changes since the measurement", usage.reclaim.newest))
     choices = [
@@ -138,7 +138,9 @@ def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 
 def job_of(request: ConsoleRequest, pk: int) -> Job:
-    """Return a job that the account may see, or raise `Http404`."""
+    """Return the job with the ID `pk`.
+
+    Raises `Http404` if this cluster has no such job, or if the account may not see it."""
     job_row = visible_jobs(request.cluster, request.user).filter(pk=pk).first()
     if job_row is None:
         raise Http404("This job was not found on this cluster.")

@@ -28,6 +28,8 @@ from kvserver.admin.health.diagnosis import Alarm, Health
 
 
 class DisarmForm(Form):
+    """Names an alarm by its kind and member ID. `anyway` disarms it even if a check has failed."""
+
     kind = forms.CharField()
     member = forms.CharField()
     anyway = forms.BooleanField(required=False)
@@ -44,12 +46,12 @@ def disarm(request: WriteRequest) -> HttpResponse:
     if alarm is None or alarm.kind not in MEANINGS:
         return plain(request, "Alarm not found", "This alarm isn't active.", 400)
     checks = _checks(request, alarm, health)
-    failed = any(check.level == "danger" for check in checks)
+    has_failed_check = any(check.level == "danger" for check in checks)
     errors: dict[str, str] = {}
     if request.method == "POST":
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
-        if failed and not chosen["anyway"]:
+        if has_failed_check and not chosen["anyway"]:
             errors["anyway"] = (
                 "A check failed, so nothing was changed. Fix the problem, "
                 "or select the checkbox to continue."
@@ -61,7 +63,7 @@ def disarm(request: WriteRequest) -> HttpResponse:
         "meaning": MEANINGS[alarm.kind],
         "remedy": REMEDIES[alarm.kind],
         "checks": checks,
-        "has_failed": failed,
+        "has_failed": has_failed_check,
         "others": [a for a in health.alarms if a != alarm],
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
@@ -83,11 +85,11 @@ def _disarm(request: WriteRequest, alarm: Alarm, checks: list[Check]) -> HttpRes
         attempt(f"Disarming {target}", **page_context("maintenance", "Disarm")),
         recorded(request, "disarm alarm", target, command=command) as row,
     ):
-        was_raised = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
-        text = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
-        row.detail = "; ".join(text if was_raised else ["it was no longer active"])
+        was_active = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
+        problems = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
+        row.detail = "; ".join(problems if was_active else ["it was no longer active"])
     messages.success(
-        request, f"Disarmed {target}." if was_raised else f"{target} was already cleared."
+        request, f"Disarmed {target}." if was_active else f"{target} was already cleared."
     )
     sampler.forget(request.cluster)
     return redirect("maintenance", request.cluster.slug)

@@ -22,14 +22,17 @@ from console.web.key_urls import page_url
 from console.web.layout import page_context
 
 
-class ShownForm(Form):
-    """The details that the confirmation page showed. Lists are separated by spaces.
+class ConfirmedPlanForm(Form):
+    """The plan as the user saw it, sent back in hidden fields of the confirmation page.
 
-    The job uses these details, even if the cluster's state has changed since."""
+    The job follows this plan, even if the cluster's state has changed since the page was shown."""
 
     members = forms.CharField(required=False)
+    """The IDs of the members to defragment, separated by spaces."""
     despite = forms.CharField(required=False)
+    """The IDs of the cluster's problems that the user has accepted, separated by spaces."""
     disarms = forms.BooleanField(required=False)
+    """Whether the job also disarms the NOSPACE alarms."""
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -42,9 +45,9 @@ def free_space(request: WriteRequest) -> HttpResponse:
     if plan is None:
         text = " ".join(str(errors[0]) for errors in form.errors.values())
         return plain(request, "Nothing was changed", text, 422, back=back)
-    shown = ShownForm.posted(request)
-    if shown.is_valid() and is_confirmed(request):
-        return _start(request, plan, shown.cleaned_data)
+    confirmed_plan = ConfirmedPlanForm.posted(request)
+    if confirmed_plan.is_valid() and is_confirmed(request):
+        return _start(request, plan, confirmed_plan.cleaned_data)
     if not plan.revision and not plan.members:
         return _nothing_to_do(request)
     context = page_context("maintenance", "Free up space") | {
@@ -60,16 +63,18 @@ def _nothing_to_do(request: WriteRequest) -> HttpResponse:
     return plain(request, "Nothing to do", text, 409, back=page_url(request.cluster, "maintenance"))
 
 
-def _start(request: WriteRequest, plan: SpacePlan, shown: dict[str, Any]) -> HttpResponse:
+def _start(request: WriteRequest, plan: SpacePlan, confirmed_plan: dict[str, Any]) -> HttpResponse:
     all_members = [row.member for row in in_order(plan.usage.health.rows)]
-    members = [member for member in all_members if member.hex_id in shown["members"].split()]
+    members = [
+        member for member in all_members if member.hex_id in confirmed_plan["members"].split()
+    ]
     if not plan.revision and not members:
         return _nothing_to_do(request)
-    steps = space_steps(members, compacts=bool(plan.revision), disarms=shown["disarms"])
+    steps = space_steps(members, compacts=bool(plan.revision), disarms=confirmed_plan["disarms"])
     is_for_all = members and not plan.is_one_member
     result = {
         "revision": plan.revision,
-        "despite": shown["despite"].split(),
+        "despite": confirmed_plan["despite"].split(),
         "expected": {member.hex_id: after for member, _, after in plan.sizes},
         "learners": plan.learners,
         "left_out": [

@@ -69,6 +69,7 @@ def compare_key(request: ConsoleRequest) -> HttpResponse:
 
 
 def _commands(request: ConsoleRequest, key: bytes, addresses: list[str]) -> str:
+    """Return etcdctl commands for a linearizable and a serializable read at each address."""
     return "\n".join(
         etcdctl_for(request.cluster).at(address).get(key, consistency=level)
         for address in addresses

@@ -1,4 +1,7 @@
-"""Explains the size of a database from its latest measurement, and suggests what to do."""
+"""The page "Storage by prefix", which shows which keys fill the database and what to do about it.
+
+The numbers come from the latest size scan, a job that measures the keys and their history. The keys
+are grouped by prefix; the depth is the number of path segments in each prefix."""
 
 from __future__ import annotations
 
@@ -43,6 +46,8 @@ SORTS = {
 
 
 class ScanForm(Form):
+    """`for_compaction` is set if the user starts the scan to plan a compaction."""
+
     for_compaction = forms.BooleanField(required=False)
 
 
@@ -84,7 +89,7 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     sort = sort if sort in SORTS else "all"
     groups = usage_by_prefix(scan, depth)
     _, sort_key = SORTS[sort]
-    ranked = largest(groups, sort_key, len(groups))
+    sorted_groups = largest(groups, sort_key, len(groups))
     overall = total(groups.values())
     group_bytes_max = max((usage.all_bytes for usage in groups.values()), default=0)
     files = [
@@ -94,17 +99,17 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     read_to = scan.result.get("read_to", 0)
     newest = scan.result.get("newest", 0)
     compacted = scan.result.get("compacted", 0)
-    heaviest = largest(groups, lambda usage: usage.all_bytes, len(groups))
+    groups_by_size = largest(groups, lambda usage: usage.all_bytes, len(groups))
     return {
         "groups": [
             (prefix, usage, bar(_bar_segments(usage), group_bytes_max))
-            for prefix, usage in ranked[:GROUPS_SHOWN]
+            for prefix, usage in sorted_groups[:GROUPS_SHOWN]
         ],
-        "left_out": max(0, len(ranked) - GROUPS_SHOWN),
+        "left_out": max(0, len(sorted_groups) - GROUPS_SHOWN),
         "overall": overall,
         "findings": [
             (finding, _action_link(request, finding.action, finding.prefix))
-            for finding in findings(files, heaviest, max(0, newest - compacted))
+            for finding in findings(files, groups_by_size, max(0, newest - compacted))
         ],
         "depth": depth,
         "depths": [
