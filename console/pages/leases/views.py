@@ -39,7 +39,7 @@ class GrantForm(Form):
 
 class RevokeForm(Form):
     keys = forms.CharField()
-    """The digest of the attached keys that were shown."""
+    """A hash of the keys that the lease had when the confirmation was shown."""
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -66,27 +66,27 @@ def leases(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
-    number = lease_id(lease)
-    page = _page_context(number)
-    with attempt(f"Reading the lease {number:x}", **page):
-        context, lease_time = _read_lease(request, number)
-    command = etcdctl_for(request.cluster).line("lease timetolive", number, keys=True)
+    numeric_id = lease_id(lease)
+    page = _page_context(numeric_id)
+    with attempt(f"Reading the lease {numeric_id:x}", **page):
+        context, lease_time = _read_lease(request, numeric_id)
+    command = etcdctl_for(request.cluster).line("lease timetolive", numeric_id, keys=True)
     status = 404 if lease_time.is_gone else 200
     return render(
         request, "leases/lease.html", page | context | {"command": command}, status=status
     )
 
 
-def _page_context(number: int) -> dict[str, Any]:
+def _page_context(numeric_id: int) -> dict[str, Any]:
     return {
-        **page_context("leases", f"Lease {number:x}", f"{number:x}"),
-        "lease_hex": f"{number:x}",
+        **page_context("leases", f"Lease {numeric_id:x}", f"{numeric_id:x}"),
+        "lease_hex": f"{numeric_id:x}",
     }
 
 
-def _read_lease(request: ConsoleRequest, number: int) -> tuple[dict[str, Any], LeaseTime]:
-    """Read the lease with the ID `number` and its keys. Return (template context, lease)."""
-    lease_time = request.reader.lease_time(number, has_keys=True)
+def _read_lease(request: ConsoleRequest, numeric_id: int) -> tuple[dict[str, Any], LeaseTime]:
+    """Read the lease with the ID `numeric_id` and its keys. Return (template context, lease)."""
+    lease_time = request.reader.lease_time(numeric_id, has_keys=True)
     context = {
         "lease": lease_time,
         "keys": lease_time.keys[:KEYS_SHOWN],
@@ -109,14 +109,14 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
     if not form.is_valid():
         return render(request, "leases/grant.html", page, status=form.status)
     seconds = form.cleaned_data["ttl"]
-    number = form.cleaned_data["id"]
+    numeric_id = form.cleaned_data["id"]
     # The command omits the lease's ID, because etcdctl has no option for it.
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     try:
         with recorded(
-            request, "grant lease", f"{number:x}" if number else "", command=command
+            request, "grant lease", f"{numeric_id:x}" if numeric_id else "", command=command
         ) as row:
-            granted = request.writer.grant_lease(seconds, number)
+            granted = request.writer.grant_lease(seconds, numeric_id)
             row.target = granted.id_hex
     except ClusterError as error:
         if error.code == "FAILED_PRECONDITION":
@@ -132,30 +132,31 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
 
 @allow(Role.EDITOR, "POST", writes=True)
 def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
-    number = lease_id(lease)
-    command = etcdctl_for(request.cluster).line("lease keep-alive", number, once=True)
+    numeric_id = lease_id(lease)
+    command = etcdctl_for(request.cluster).line("lease keep-alive", numeric_id, once=True)
     with (
-        attempt(f"Keeping alive {number:x}", **_page_context(number)),
-        recorded(request, "keep lease alive", f"{number:x}", command=command) as row,
+        attempt(f"Keeping alive {numeric_id:x}", **_page_context(numeric_id)),
+        recorded(request, "keep lease alive", f"{numeric_id:x}", command=command) as row,
     ):
-        renewed = request.writer.renew_lease(number)
+        renewed = request.writer.renew_lease(numeric_id)
         row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
         row.detail = "the lease has ended" if renewed.is_gone else ""
     if renewed.is_gone:
-        messages.error(request, f"Lease {number:x} has ended and can't be renewed.")
+        messages.error(request, f"Lease {numeric_id:x} has ended and can't be renewed.")
     else:
         messages.success(
-            request, f"Lease {number:x} was renewed and expires in {renewed.remaining_seconds} s."
+            request,
+            f"Lease {numeric_id:x} was renewed and expires in {renewed.remaining_seconds} s.",
         )
-    return redirect("lease", request.cluster.slug, f"{number:x}")
+    return redirect("lease", request.cluster.slug, f"{numeric_id:x}")
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
-    number = lease_id(lease)
-    page = _page_context(number)
-    with attempt(f"Revoking the lease {number:x}", **page):
-        context, lease_time = _read_lease(request, number)
+    numeric_id = lease_id(lease)
+    page = _page_context(numeric_id)
+    with attempt(f"Revoking the lease {numeric_id:x}", **page):
+        context, lease_time = _read_lease(request, numeric_id)
         if lease_time.is_gone:
             return render(request, "leases/lease.html", page | context, status=404)
         form = RevokeForm.posted(request)
