@@ -31,6 +31,7 @@ class PeerUrlsField(forms.CharField):
         super().__init__(label="Peer addresses", max_length=4000, help_text=text)
 
     def clean(self, value: str) -> list[str]:
+        """Split `value` into URLs. Raises `ValidationError` if there is none or one is invalid."""
         urls = list(dict.fromkeys(super().clean(value).replace(",", " ").split()))
         if problem := bad_peer_urls(urls):
             raise forms.ValidationError(problem)
@@ -75,6 +76,7 @@ class StartForm(MemberForm):
     )
 
     def clean_client_url(self) -> str:
+        """Return the URL, which may be empty. Raises `ValidationError` if it is invalid."""
         url: str = self.cleaned_data["client_url"]
         problem = bad_peer_urls([url]) if url else None
         if problem:
@@ -127,7 +129,7 @@ def no_such_member(request: ConsoleRequest, health: Health) -> HttpResponse:
 
 
 def next_cluster_page(request: ConsoleRequest) -> str:
-    """Return the redirect target `next` if it is a cluster page of this console, or ""."""
+    """Return the request's `next` parameter if it is the path of a cluster's page, or else ""."""
     path = next_path(request)
     return path if path.startswith(f"{reverse('home')}c/") else ""
 

@@ -26,8 +26,10 @@ CLUSTER_SIZES = (1, 3, 5, 7)
 
 
 def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view that changes the member list. For a managed cluster, the `kubectl` commands
-    are shown instead, with the status 409 after a POST."""
+    """Decorate a view that changes the member list.
+
+    If the Kubernetes operator manages the cluster, the view is not called. A page with `kubectl`
+    commands is returned instead, with the status 409 after a POST."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
@@ -49,11 +51,11 @@ def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
 
 def _show_join(request: ConsoleRequest) -> HttpResponse:
     health = forms.health_of(request)
-    chosen = forms.row_of(request, health)
+    requested_row = forms.row_of(request, health)
     title = "Add a member"
     command = JOIN_COMMAND
-    if chosen:
-        member = chosen.member
+    if requested_row:
+        member = requested_row.member
         title = f"Replace {member.label}"
         # Use the ID if the name needs quotes, because the local shell would remove the quotes
         # before ssh passes the command to the remote shell.
@@ -62,7 +64,7 @@ def _show_join(request: ConsoleRequest) -> HttpResponse:
     context = page_context("overview", title) | {
         "heading": title,
         "health": health,
-        "chosen": chosen,
+        "chosen": requested_row,
         "commands": [("On a working member, as root", command)],
     }
     status = 409 if request.method == "POST" else 200
@@ -81,7 +83,7 @@ def _show_kubectl_commands(request: ConsoleRequest) -> HttpResponse:
 
     health = forms.health_of(request)
     voters = [member for member in forms.members_of(health) if not member.is_learner]
-    chosen = forms.row_of(request, health)
+    requested_row = forms.row_of(request, health)
     scale = []
     larger = [size for size in CLUSTER_SIZES if size > len(voters)]
     smaller = [size for size in CLUSTER_SIZES if size < len(voters)]
@@ -89,7 +91,7 @@ def _show_kubectl_commands(request: ConsoleRequest) -> HttpResponse:
         scale.append(scale_to("Grow", min(larger)))
     if smaller:
         scale.append(scale_to("Shrink", max(smaller)))
-    member = chosen.member.name if chosen and chosen.member.name else "MEMBER"
+    member = requested_row.member.name if requested_row and requested_row.member.name else "MEMBER"
     context = page_context("overview", "Change members") | {
         "health": health,
         "resource": name,

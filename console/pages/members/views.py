@@ -1,4 +1,7 @@
-"""The start command for a new member, and the replacement assistant."""
+"""Pages that guide the user through starting a new member and through replacing a member.
+
+The console can change the member list, but the user must start the new member's process. These
+pages show the command to run, and work out from the cluster's health which steps are done."""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> 
     name = member.name or form.cleaned_data.get("name", "")
     client_url = form.cleaned_data.get("client_url", "")
     progress = follow(health, 0, name, member.peer_urls)
-    shown = ("start", "promote") if member.is_learner else ("start",)
+    shown_step_names = ("start", "promote") if member.is_learner else ("start",)
     promote_url = page_url(
         cluster, "promote_member", member=member.hex_id, next=request.get_full_path()
     )
@@ -48,7 +51,7 @@ def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> 
         "name": name,
         "form": form,
         "found": progress,
-        "steps": [step for step in progress.steps if step.name in shown],
+        "steps": [step for step in progress.steps if step.name in shown_step_names],
         "links": {"promote": promote_url},
         "may_act": request.role >= Role.OPERATOR and not cluster.is_read_only,
         **start_command_context(cluster, sampler.poll(cluster), member, name, client_url),
@@ -94,24 +97,24 @@ def _replacement_context(request: ConsoleRequest) -> dict[str, Any]:
     poll = sampler.poll(request.cluster)
     health = poll.health
     form = forms.ReplaceForm.previewed(request)
-    old = form["member"].value() or ""
+    old_hex_id = form["member"].value() or ""
     name = form["name"].value() or ""
     label = form["label"].value() or ""
     urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
     try:
-        old_id = int(old, 16)
+        old_id = int(old_hex_id, 16)
     except ValueError:
         old_id = 0
     progress = follow(health, old_id, name, urls)
     if progress.old:
         label = progress.old.member.label
     cluster = request.cluster
-    params = {"member": old, "label": label, "name": name, "peer_urls": "\n".join(urls)}
+    params = {"member": old_hex_id, "label": label, "name": name, "peer_urls": "\n".join(urls)}
     return_url = page_url(cluster, "replace_member", **params)
     return page_context("overview", "Replace a member") | {
         "health": health,
         "rows": health.rows,
-        "old": old,
+        "old": old_hex_id,
         "label": label,
         "name": name,
         "form": form,
@@ -119,7 +122,7 @@ def _replacement_context(request: ConsoleRequest) -> dict[str, Any]:
         "found": progress,
         "live_url": page_url(cluster, "replace_live", **params),
         "links": {
-            "remove": page_url(cluster, "remove_member", member=old, next=return_url),
+            "remove": page_url(cluster, "remove_member", member=old_hex_id, next=return_url),
             "add": page_url(
                 cluster, "add_member", name=name, peer_urls="\n".join(urls), next=return_url
             ),

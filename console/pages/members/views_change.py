@@ -1,7 +1,7 @@
 """Views that change the cluster's membership, after previewing the effect on the quorum.
 
-Every change needs a confirmation. Removing a member also requires that all checks pass and that the
-user gives a reason for the audit log."""
+A change is made only if its safety checks pass and the user confirms it. To remove a member, the
+user must also give a reason for the audit log."""
 
 from __future__ import annotations
 
@@ -162,11 +162,11 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 def _removal_endpoint(health: Health, row: MemberHealth) -> Any:
     """Return the member to send a removal to: the leader or another reachable member, but never the
     member that is being removed."""
-    others = [
+    candidates = [
         other for other in health.rows if other.member.id != row.member.id and other.is_usable
     ]
-    others.sort(key=lambda other: not other.is_leader)
-    return others[0].member if others else None
+    candidates.sort(key=lambda other: not other.is_leader)
+    return candidates[0].member if candidates else None
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -198,8 +198,10 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
 
 
 class ChangePage:
-    """The page of a membership change: shows the plan, validates the form and applies the
-    change."""
+    """The page of a membership change: shows the plan, validates the form and applies the change.
+
+    `change` is the kind of change, such as "add". `verb` is the text of the confirmation button,
+    `command` is the equivalent etcdctl command, and `row` is the health of the member to change."""
 
     def __init__(
         self,

@@ -28,6 +28,7 @@ from console.web.layout import page_context
 from kvserver.client.key_ranges import after
 
 COUNT_SECONDS = 3
+"""How long requests are counted to find the busiest keys."""
 
 
 def _page_context(title: str, command: str) -> dict[str, Any]:
@@ -105,18 +106,18 @@ def end_client(request: WriteRequest) -> HttpResponse:
     stream_id, _, watch_id = watch.partition("/")
     has_valid_ids = stream_id.isdecimal() and watch_id.isdecimal()
     if not address or (watch and not has_valid_ids):
-        return plain(request, "Invalid client address", "Choose one from the list.", 400)
+        return plain(request, "Invalid client address", "Choose a client from the list.", 400)
     subcommand = "clients cancel-watch" if watch else "clients disconnect"
     operands = [address, watch] if watch else [address]
     command = _kvctl(request, subcommand, *operands)
-    common = page_context("overview", "Cancel watch" if watch else "Disconnect client")
+    page = page_context("overview", "Cancel watch" if watch else "Disconnect client")
     clients_url = reverse("clients", args=[request.cluster.slug])
     if request.method != "POST":
         context = {"address": address, "watch": watch, "cancel_url": query_url(clients_url)}
-        return render(request, "members/end_client.html", common | context)
+        return render(request, "members/end_client.html", page | context)
     action = "cancel watch" if watch else "disconnect client"
     with (
-        attempt(common["title"], **common),
+        attempt(page["title"], **page),
         recorded(request, action, " ".join(operands), command=command),
     ):
         if watch:

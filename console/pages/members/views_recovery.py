@@ -1,4 +1,13 @@
-"""The guide for a lost quorum: restart the failed members, or build a new cluster."""
+"""The page that explains how to recover a cluster that has lost its quorum.
+
+The page changes nothing. It offers three ways to recover:
+
+1. Restart the failed members.
+2. Build a new cluster from a survivor, which is a voter that is still running.
+3. Build a new cluster from a snapshot or from the continuous backup.
+
+In the continuous backup, a timeline is one history of the cluster; for example, a restore begins a
+new timeline. A period is a part of a timeline: a snapshot and the changes that follow it."""
 
 from __future__ import annotations
 
@@ -33,8 +42,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
     poll = _poll(cluster)
     health = poll.health
-    # With personal etcd users, only console admins see the backup's URL, because an etcd user's
-    # roles can't be checked without a quorum.
+    # If each person signs in with their own etcd user, show the backup's URL only to console
+    # admins. An etcd user's roles can't be checked without a quorum.
     may_see_backup_url = request.user.is_admin or not cluster.asks_sign_in
 
     voters = [row for row in health.rows if not row.member.is_learner]
@@ -64,7 +73,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     status = survivor.member.status if survivor else None
     survivor_revision = status.revision if status else None
     lowest_revision = min(filter(None, [revision, survivor_revision]), default=0)
-    restored = next((row.member for row in (*running, *health.rows) if row.member.name), None)
+    first_member = next((row.member for row in (*running, *health.rows) if row.member.name), None)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
@@ -87,9 +96,9 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "has_newer_backup": snapshot and not is_continuous_newer,
         "earlier": next((span for span in spans if span.period in earlier_periods), None),
         "download_commands": download_commands,
-        "restored": restored,
+        "restored": first_member,
         "backup_commands": _restore_commands(
-            restored, "moment.db" if continuous else "BACKUP-FILE", poll.servers(restored)
+            first_member, "moment.db" if continuous else "BACKUP-FILE", poll.servers(first_member)
         ),
         "changes_lost": max(0, status.revision - revision) if status and revision else None,
     }
@@ -99,8 +108,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
 
 
 def _poll(cluster: Cluster) -> Poll:
-    # Prefer the stored etcd user, because the background polls use it. Their results show how long
-    # the leader has been missing.
+    # Prefer the etcd user that is stored with the connection. The background polls use the same
+    # user, and their results show how long the cluster has had no leader.
     poll = sampler.poll(with_stored_user(cluster) if cluster.is_monitored else cluster)
     if cluster.credentials and poll.health.has_finding("credentials-rejected"):
         return sampler.poll(cluster)
@@ -108,9 +117,10 @@ def _poll(cluster: Cluster) -> Poll:
 
 
 def _newest_period_per_timeline(spans: list[Span]) -> list[Period]:
-    """Return one period for each timeline of the continuous backup, the newest first.
+    """Return the newest period of each timeline of the continuous backup, newest first.
 
-    If a member was restarted without its data, only an earlier timeline may have the lost keys."""
+    Earlier timelines are included, because they may have the only copy of the keys after a member
+    was restarted without its data."""
     timelines: dict[tuple[str, int], Period] = {}
     for span in spans:
         if period := span.period:
@@ -152,10 +162,10 @@ def _backups_above(
     backups = [(snapshot.taken_at, snapshot.revision or 0) for snapshot in snapshots]
     backups += [(span.end, span.period.last_revision) for span in spans if span.period]
     higher = []
-    for time, reached in sorted(backups, reverse=True):
-        if reached > revision:
-            higher.append((time, reached))
-            revision = reached
+    for time, backup_revision in sorted(backups, reverse=True):
+        if backup_revision > revision:
+            higher.append((time, backup_revision))
+            revision = backup_revision
     return higher
 
 
