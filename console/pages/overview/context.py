@@ -19,7 +19,10 @@ INCIDENTS_SHOWN = 5
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
-    """A row of the member table. For an unreachable member, `shown` is its last known status."""
+    """A row of the member table.
+
+    `shown` is the status to display: the member's current status or, if the member is unreachable,
+    its last known status. It is None if there is neither."""
 
     row: MemberHealth
     shown: Any
@@ -48,6 +51,7 @@ class MemberRow:
 
     @property
     def is_stale(self) -> bool:
+        """Whether the row shows an old status, because the member doesn't respond."""
         return self.row.member.status is None and self.shown is not None
 
     @property
@@ -74,15 +78,16 @@ def _percent(part: int, total: int) -> float:
 
 
 def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, Any]:
+    """Return the context for the parts of the overview that are updated after each poll."""
     health = poll.health
     rows = [member_row(row, poll) for row in health.rows]
-    known = [row.shown for row in rows if row.shown and not row.is_stale]
+    current_statuses = [row.shown for row in rows if row.shown and not row.is_stale]
     return {
         **account_context(cluster, account),
         "health": health,
         "verdict": verdict_of(cluster, poll),
         "rows": rows,
-        "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
+        "largest": max(current_statuses, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,
         "can_list_clients": Server.KEYDECK in poll.servers(),
         "is_tunnel": poll.is_tunnel,

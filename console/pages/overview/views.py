@@ -15,7 +15,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import list_url
 from console.web.layout import page_context
 
-CARDS = ("Leader", "Failures tolerated", "Largest database", "Alarms", "Revision")
+PLACEHOLDER_CARD_TITLES = ("Leader", "Failures tolerated", "Largest database", "Alarms", "Revision")
 WAIT_SECONDS = 0.8
 """How long the page waits for the members' status before it renders a placeholder instead."""
 
@@ -28,15 +28,17 @@ def overview(request: ConsoleRequest) -> HttpResponse:
         context = live_context(cluster, request.user, poll)
     else:
         context = account_context(cluster, request.user)
-        context |= {"is_pending": True, "skeleton_cards": CARDS}
+        context |= {"is_pending": True, "skeleton_cards": PLACEHOLDER_CARD_TITLES}
     command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
-    started = GettingStarted.of(cluster)
+    getting_started = GettingStarted.of(cluster)
     may_set_up = request.role >= Role.ADMIN and not cluster.is_read_only
     context |= {
         **page_context("overview"),
         "command": command,
-        "shows_checklist": may_set_up and not started.is_dismissed,
-        "sample_url": list_url(cluster, sample_data.PREFIX) if started.sample_leases else "",
+        "shows_checklist": may_set_up and not getting_started.is_dismissed,
+        "sample_url": list_url(cluster, sample_data.PREFIX)
+        if getting_started.sample_leases
+        else "",
     }
     return render(request, "overview/page.html", context)
 

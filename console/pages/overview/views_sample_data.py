@@ -1,4 +1,8 @@
-"""Views that load and remove the sample data."""
+"""Views that load and remove the sample data: example keys with which a new user can try the
+console.
+
+The console stores the IDs of the sample's leases in `GettingStarted`. It uses them to know that the
+sample is loaded, and to revoke the leases when the sample is removed."""
 
 from __future__ import annotations
 
@@ -72,8 +76,8 @@ def _load(request: WriteRequest) -> bool:
         _save_lease_ids(request, leases)
         written_at: dict[bytes, int] = {}
         for operation in sample.later_changes():
-            base = written_at.get(operation.key, created.revision)
-            result = writer.txn(sample.change(operation, base))
+            expected_revision = written_at.get(operation.key, created.revision)
+            result = writer.txn(sample.change(operation, expected_revision))
             if result.succeeded:
                 written_at[operation.key] = result.revision
     return True
