@@ -1,4 +1,6 @@
-"""The pages and actions that the command palette offers in addition to the sidebar's entries."""
+"""The pages and actions that users can find in the command palette, the "Go to" search box.
+
+The palette also finds the sidebar's entries, so they need no line in `PAGES`."""
 
 from __future__ import annotations
 
@@ -9,11 +11,14 @@ from console.domain.roles import Role
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page below the sidebar entry `section`, offered to accounts that may open it.
+    """A page that the palette offers to the accounts that may open it.
 
-    `keywords` are additional search words, and `suffix` is a query or a fragment for its URL.
-    `role` is the required role if the view's access rule names none. `leads_to_write` hides the
-    page on read-only connections."""
+    - `section` names the sidebar entry that the page belongs to.
+    - `route` is the name of the page's URL, and `suffix` is a query or fragment to append.
+    - `keywords` are search words in addition to `label`.
+    - `role` is the required role, if the view's access rule names none.
+    - `leads_to_write` hides the page on read-only connections.
+    - `needs_keydeck` hides the page if all members run etcd."""
 
     section: str
     route: str

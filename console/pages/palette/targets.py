@@ -1,5 +1,7 @@
-"""Finds the command palette's results that need no call to a cluster: pages, clusters, and links to
-a typed revision or lease ID."""
+"""Finds the results of the command palette (the "Go to" box) that need no call to a cluster.
+
+Each result is a `Target`: a link to a page, a cluster, a visited key, or a revision or lease ID
+that the user has typed."""
 
 from __future__ import annotations
 
@@ -97,10 +99,10 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
             continue
         url = reverse(page.route, args=[cluster.slug] if cluster and is_about_cluster else [])
         rule = resolve(url).func.access_rule  # type: ignore[attr-defined]
-        needed = rule.who if isinstance(rule.who, Role) else page.role
+        required_role = rule.who if isinstance(rule.who, Role) else page.role
         if rule.who is Who.CONSOLE_ADMIN and not account.is_admin:
             continue
-        if needed is not None and (role is None or role < needed):
+        if required_role is not None and (role is None or role < required_role):
             continue
         if (rule.writes or page.leads_to_write) and cluster and cluster.is_read_only:
             continue

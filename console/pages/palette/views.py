@@ -1,4 +1,10 @@
-"""The command palette: an HTML fragment for the dialog, or a full page without JavaScript."""
+"""Views of the command palette, the "Go to" search box.
+
+The dialog gets its results from three views, so that slow results don't delay fast results:
+
+1. `palette` finds pages and clusters. Without JavaScript, it renders a full page.
+2. `keys` finds the keys that start with the query.
+3. `search` scans for other matching keys, one step per request."""
 
 from __future__ import annotations
 
@@ -62,17 +68,16 @@ def palette(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def keys(request: ConsoleRequest) -> HttpResponse:
-    """List the keys that start with the query.
-
-    This needs only one request to the cluster, so the palette shows these keys before the results
-    of the slower `search`."""
+    """List the keys that start with the query, and the matching etcd users and roles."""
     query = request.GET.get("q", "")[:QUERY_CHARS_MAX]
     return render(request, "palette/_keys.html", _key_results(request.user, request.cluster, query))
 
 
 @allow(Role.VIEWER, own_ranges=True)
 def search(request: ConsoleRequest) -> HttpResponse:
-    """List the matches of one step of the key search. The fragment requests the next step."""
+    """Scan the next part of the keys and list the matches.
+
+    If the search continues, the returned HTML makes the browser request the next step."""
     cluster = request.cluster
     query = request.GET.get("q", "")
     try:
@@ -96,7 +101,7 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
     """Return the template context with the matching keys, or with an error message."""
     try:
         prefix = bytes_of(query)
-        targets = _starting_with(cluster, prefix)
+        targets = _keys_starting_with(cluster, prefix)
     except BadAddress as error:
         return {"trouble": f"Keys weren't searched: {error}."}
     except ClusterError as error:
@@ -122,10 +127,10 @@ def _users_and_roles(account: Account, cluster: Cluster, query: str) -> Iterator
                 yield Target(show(name.encode()), url, "accounts", noun, True)
 
 
-def _starting_with(cluster: Cluster, prefix: bytes) -> list[Target]:
+def _keys_starting_with(cluster: Cluster, prefix: bytes) -> list[Target]:
     """Return links to the first readable keys with this prefix, and a link to the full list.
 
-    Raises `ClusterError`."""
+    Raises `ClusterError` if the read fails for a reason other than missing permissions."""
     try:
         part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
     except Denied:
