@@ -1,4 +1,7 @@
-"""The forms that say which keys to change, and the form of the preview."""
+"""Forms for the actions on many keys: import, move, restore, copy, delete and export.
+
+A change takes two steps. First, a form such as `MoveForm` chooses the keys. Then a preview lists
+one row for each key that would change, and `SelectionForm` says which rows to apply."""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ class ImportForm(UploadForm):
     )
 
     def clean_file(self) -> Any:
+        """Return the file. Raises `ValidationError` if it is larger than `FILE_BYTES_MAX`."""
         if self.cleaned_data["file"].size > FILE_BYTES_MAX:
             raise forms.ValidationError(f"The file is larger than {FILE_BYTES_MAX >> 20} MiB.")
         return self.cleaned_data["file"]
@@ -74,11 +78,14 @@ class RestoreForm(Form):
         self.fields[focused].widget.attrs["autofocus"] = True
 
     def clusters(self) -> list[tuple[str, str]]:
+        """Return the clusters to offer as the source, as (value, label)."""
         cluster = self.request.cluster
         return [(f"cluster:{cluster.slug}", f"History of {cluster.name}")]
 
     def _backups(self) -> list[tuple[str, str]]:
-        """Return the backups to offer. They hold all values, so they need the operator role."""
+        """Return the backups to offer as the source.
+
+        The account needs at least the operator role, because a backup contains all values."""
         request = self.request
         cluster = self.request.cluster
         if request.role < Role.OPERATOR or not sees_all_results(cluster, request.user):
@@ -90,9 +97,10 @@ class RestoreForm(Form):
             if archive().has(row.file):
                 taken = f"{localtime(row.taken_at):%Y-%m-%d %H:%M:%S}, {bytesize(row.size_bytes)}"
                 choices.append((f"snapshot:{row.name}", f"Snapshot of {taken}"))
-        linked = str(self["source"].value())  # an upload, or an older snapshot
-        if linked.startswith("snapshot:") and linked not in dict(choices):
-            choices.append((linked, linked.removeprefix("snapshot:")))
+        # A link may name an uploaded or older snapshot, which isn't among the choices yet.
+        requested_source = str(self["source"].value())
+        if requested_source.startswith("snapshot:") and requested_source not in dict(choices):
+            choices.append((requested_source, requested_source.removeprefix("snapshot:")))
         return choices
 
 
@@ -109,18 +117,21 @@ class CopyForm(RestoreForm):
     field_order = ("source", "prefix", "target")
 
     def clusters(self) -> list[tuple[str, str]]:
-        own = self.request.cluster
+        current_cluster = self.request.cluster
         user = self.request.user
-        others = [
+        other_clusters = [
             cluster
-            for cluster in Cluster.objects.exclude(pk=own.pk)
+            for cluster in Cluster.objects.exclude(pk=current_cluster.pk)
             if user.role_on(cluster) is not None
         ]
-        return [(f"cluster:{cluster.slug}", cluster.name) for cluster in (own, *others)]
+        return [
+            (f"cluster:{cluster.slug}", cluster.name)
+            for cluster in (current_cluster, *other_clusters)
+        ]
 
 
-class PreviousForm(Form):
-    """Identifies the timeline row to undo, by its revision and its key range."""
+class UndoRevisionForm(Form):
+    """Chooses a revision whose changes to undo, in the key range from `start` to `end`."""
 
     revision = NumberField()
     start = KeyField()
@@ -128,6 +139,7 @@ class PreviousForm(Form):
     only_deleted = forms.BooleanField(required=False)
 
     def clean_revision(self) -> int:
+        """Return the revision. Raises `ValidationError` if no revision comes before it."""
         if self.cleaned_data["revision"] < 2:
             raise forms.ValidationError(
                 "The revision must be 2 or higher. Revision 1 changed no keys."
@@ -142,6 +154,7 @@ class DeleteForm(Form):
     key = KeysField(required=False)
 
     def clean(self) -> None:
+        """Raise `ValidationError` unless the form has a prefix, or 1 to `OPS_MAX` keys."""
         if "prefix" in self.data:
             return
         keys = self.cleaned_data.get("key", ())
@@ -161,7 +174,7 @@ class _NumberListField(NumberField):
         return [NumberField().clean(text) for text in value or ()]
 
 
-class ViewForm(Form):
+class RowFilterForm(Form):
     """Chooses which rows of a preview are displayed: a filter and a page number."""
 
     text = forms.CharField(required=False)
@@ -170,13 +183,17 @@ class ViewForm(Form):
     page = NumberField(required=False)
 
 
-class SelectionForm(ViewForm):
+class SelectionForm(RowFilterForm):
     """The checkboxes on one page of a preview, and the button that the user pressed.
 
-    `listed` has the numbers of the rows on the page, and `ticked` the numbers of the checked rows.
+    - `listed` has the numbers of the rows on the page.
+    - `ticked` has the numbers of the rows that are checked now.
 
-    The Apply button shows how many keys are selected. To detect a later change of that selection,
-    `counted` has its rows on this page, and `others` is a digest of its rows on the other pages."""
+    The Apply button shows how many keys are selected. Two fields record which keys were counted for
+    the button, so that no other keys are written if the selection changes afterwards:
+
+    - `counted` has the numbers of the counted rows on this page.
+    - `others` is a digest of the selection on all other pages."""
 
     listed = _NumberListField()
     ticked = _NumberListField()

@@ -1,4 +1,7 @@
-"""Exports keys as a file. It is streamed page by page at one revision, in bounded memory."""
+"""Views that download keys as an NDJSON or YAML file.
+
+An export may not fit in memory, so the keys are read and sent one page at a time. All pages are
+read at the same revision, so the file is consistent."""
 
 from __future__ import annotations
 
@@ -37,8 +40,8 @@ of memory before it is cut to `PAGE_BYTES`."""
 def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     view_options = ViewOptions.from_query(request.GET)
     prefix = bytes_of(request.GET.get("prefix", ""))
-    kind = request.GET.get("format", "ndjson")
-    if kind not in FORMATS:
+    file_format = request.GET.get("format", "ndjson")
+    if file_format not in FORMATS:
         return plain(request, "Unknown format", "Choose ndjson or yaml.", 400)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     keys = prefix_range(prefix)
@@ -47,11 +50,11 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
     note_read(request, "export keys", describe_range(keys), f"revision {revision}")
-    response = _streamed(request, _pages(reader, [keys], revision, kind), kind)
+    response = _streamed(request, _pages(reader, [keys], revision, file_format), file_format)
     name = file_name(prefix) if prefix else "all"
     if isinstance(reader, LimitedReader) and reader.parts(keys) != [keys]:
         name += "-partial"
-    return as_download(response, f"{request.cluster.slug}-{name}-r{revision}.{kind}")
+    return as_download(response, f"{request.cluster.slug}-{name}-r{revision}.{file_format}")
 
 
 @allow(Role.VIEWER, "POST")
@@ -69,33 +72,36 @@ def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
     return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
 
-def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> Iterator[bytes]:
+def _pages(
+    reader: Reader, ranges: list[KeyRange], revision: int, file_format: str
+) -> Iterator[bytes]:
     """Yield the export file, one page of keys at a time.
 
     If a read fails, yield the error as the file's last line, and then raise it. Raising aborts the
     connection, so that the browser reports a failed download."""
-    rest: KeyRange | None
+    remaining_range: KeyRange | None
     limit = PAGE_KEYS
     try:
-        for rest in ranges:
-            while rest is not None:
-                part = reader.part(rest, limit, revision, has_values=True)
-                page, rest, limit = _first_page(part, rest, kind)
+        for remaining_range in ranges:
+            while remaining_range is not None:
+                part = reader.part(remaining_range, limit, revision, has_values=True)
+                page, remaining_range, limit = _first_page(part, remaining_range, file_format)
                 # Free the response before yielding, because the memory budget counts only the page.
                 del part
                 yield page
     except ClusterError as error:
-        yield encode_error(error.message, kind)
+        yield encode_error(error.message, file_format)
         raise
 
 
-def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange | None, int]:
-    """Encode about `PAGE_BYTES` of the keys in `part`.
+def _first_page(part: Part, keys: KeyRange, file_format: str) -> tuple[bytes, KeyRange | None, int]:
+    """Encode the first keys of `part`, until the result has about `PAGE_BYTES`.
 
-    Return (encoded page, remaining key range or None, number of keys to read next)."""
+    `part` is the response to a read of the range `keys`. Return (encoded page, remaining key range
+    or None, number of keys to read next)."""
     page = bytearray()
     for count, key in enumerate(part.keys, 1):
-        page += encode_entry(key, kind)
+        page += encode_entry(key, file_format)
         is_cut = count < len(part.keys) and len(page) >= PAGE_BYTES
         needs_next_part = count == len(part.keys) and part.has_more
         if is_cut or needs_next_part:
@@ -104,9 +110,11 @@ def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange 
     return bytes(page), None, PAGE_KEYS
 
 
-def _streamed(request: ConsoleRequest, pages: Iterator[bytes], kind: str) -> StreamingHttpResponse:
+def _streamed(
+    request: ConsoleRequest, pages: Iterator[bytes], file_format: str
+) -> StreamingHttpResponse:
     body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
-    return StreamingHttpResponse(body, content_type=CONTENT_TYPES[kind])
+    return StreamingHttpResponse(body, content_type=CONTENT_TYPES[file_format])
 
 
 async def _iterate_in_thread(pages: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -1,4 +1,9 @@
-"""The progress and the result of a change to many keys, with Stop, Resume and Undo."""
+"""Views that show, stop, resume and undo a job that works on many keys, such as an import.
+
+Each job has a plan, which is a file that lists the changes. There are two kinds of job:
+
+- A comparison job computes a large plan. When the job is done, the user sees the plan's preview.
+- A write job applies a confirmed plan. Resume and Undo each lead to the preview of a new plan."""
 
 from __future__ import annotations
 
@@ -38,7 +43,9 @@ def _job(request: ConsoleRequest, pk: int) -> Job:
 
 
 def _is_compacted(request: ConsoleRequest, job: Job) -> bool:
-    """Whether all versions that the job replaced are compacted. False if that is unknown."""
+    """Whether a compaction has removed all old values that an undo of the job would restore.
+
+    Return False if that is unknown."""
     try:
         with open_plan(job.result["plan"]) as plan:
             for row in islice(plan.sent(), 1):  # the job's last write
@@ -111,7 +118,10 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 @allow(Role.EDITOR)
 def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Preview undoing a job's writes. If the job was resumed, all its parts are undone together."""
+    """Preview undoing a job's writes.
+
+    Resuming a job creates a new job. The first job and all jobs that resumed it are undone
+    together."""
     job_row = _job(request, job)
     title = job_row.result["title"]
     title = title.removeprefix("Undo: ") if title.startswith("Undo: ") else f"Undo: {title}"

@@ -39,7 +39,7 @@ from console.jobs.transfer.write_job import batches_of
 from console.models import Job
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import keys_context
-from console.pages.transfer.forms import SelectionForm, ViewForm
+from console.pages.transfer.forms import RowFilterForm, SelectionForm
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import list_url, query_url
@@ -58,7 +58,7 @@ class _TooManyDifferences(Exception):
     """A comparison has too many differences to finish during an HTTP request."""
 
 
-def _limited(comparison: Differences) -> Differences:
+def _limit_differences(comparison: Differences) -> Differences:
     """Yield up to `AT_ONCE_KEYS_MAX` differences. Raises `_TooManyDifferences` if more exist."""
     for count, difference in enumerate(comparison, 1):
         if count > AT_ONCE_KEYS_MAX:
@@ -71,8 +71,14 @@ def open_preview(
 ) -> HttpResponse:
     """Compute a plan and redirect to its preview, or to the job that computes it.
 
-    `source` is a file with the keys to import or copy, in chunks. Raises `BadPlan`, `KeyFileError`,
-    `Expired`, `ClusterError` or `OSError`, and any error from reading `source`."""
+    `source` is a file with the keys to import or copy, in chunks. Errors from reading it are passed
+    on. Also raises:
+
+    - `BadPlan` if the change isn't possible, for example because there is too much data.
+    - `KeyFileError` if the content of `source` is invalid.
+    - `Expired` if an earlier plan, which is to be undone or resumed, no longer exists.
+    - `ClusterError` if reading the cluster fails.
+    - `OSError` if the plan can't be stored."""
     facts.connection = request.cluster.pk
     with open_plan(create_plan(request.user.pk, facts)) as plan:
         try:
@@ -87,7 +93,7 @@ def open_preview(
 def _compare(request: ConsoleRequest, plan: Plan) -> HttpResponse:
     """Fill the plan during this request or, if there are too many keys, in a job."""
     try:
-        plan.fill(_limited(differences(request.reader, plan)))
+        plan.fill(_limit_differences(differences(request.reader, plan)))
     except _TooManyDifferences:
         job = _create_job(request, plan, Job.Kind.COMPARE)
         runner.launch_and_wait(job)
@@ -149,7 +155,10 @@ def _redirect_to_job(request: ConsoleRequest, plan: Plan) -> HttpResponse:
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def preview(request: WriteRequest, token: str) -> HttpResponse:
-    """Show a page of the plan; on POST, write the selected keys. Raises `Http404` or `Expired`."""
+    """Show a page of the plan. On POST, write the selected keys.
+
+    Raises `Http404` if `token` names another account's plan, and `Expired` if the plan is no longer
+    available."""
     with _own_plan(request, token) as plan:
         if request.method == "POST":
             return _apply(request, plan)
@@ -193,7 +202,8 @@ def _create_write_job(request: WriteRequest, plan: Plan, selection: dict[str, An
 def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
     """Save the checkboxes of a page, and handle the button that was pressed.
 
-    Raises `Http404` or `Expired`."""
+    Raises `Http404` if `token` names another account's plan, and `Expired` if the plan is no longer
+    available."""
     with _own_plan(request, token) as plan:
         form = SelectionForm.posted(request)
         selection = form.cleaned_or_raise()
@@ -220,7 +230,7 @@ def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
 
 def _filter_and_page(request: ConsoleRequest) -> tuple[Filter, int]:
     """Read the row filter and the page number from the URL."""
-    query = ViewForm(request, request.GET).cleaned_or_raise()
+    query = RowFilterForm(request, request.GET).cleaned_or_raise()
     row_filter = Filter(query["text"], query["kind"], query["caution"])
     return row_filter, query["page"] or 1
 

@@ -1,7 +1,7 @@
 """Views that prepare a change to many keys: restore, copy, import, move and delete.
 
-None of these views writes to a cluster. Each describes a plan, and leads to its preview.
-"""
+None of these views writes to a cluster. Each passes a description of the change to `open_preview`,
+which computes the affected keys and shows them to the user for confirmation."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from console.pages.transfer.forms import (
     DeleteForm,
     ImportForm,
     MoveForm,
-    PreviousForm,
     RestoreForm,
+    UndoRevisionForm,
 )
 from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
@@ -91,6 +91,7 @@ def import_keys(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.EDITOR, "POST")
 def import_keys_piece(request: ConsoleRequest) -> HttpResponse:
+    """Receive one piece of an import file that the browser uploads in several requests."""
     return receive_piece(request, FILE_BYTES_MAX)
 
 
@@ -137,7 +138,7 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.EDITOR)
 def restore_previous(request: ConsoleRequest) -> HttpResponse:
     """Preview undoing one revision, which returns the keys it changed to their previous state."""
-    given = PreviousForm(request, request.GET).cleaned_or_raise()
+    given = UndoRevisionForm(request, request.GET).cleaned_or_raise()
     title = f"Restore keys to before revision {given['revision']}"
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
     folder = show(common_folder(given["start"], given["end"]))
@@ -168,7 +169,10 @@ def _preview_copy(
     deletes: bool,
     target: bytes | None = None,
 ) -> HttpResponse:
-    """Preview a copy. Without `target` it is a restore: the keys keep their names and leases."""
+    """Preview copying the keys under `prefix` in `source` to the prefix `target`.
+
+    If `target` is None, the copy is a restore: the keys keep their names and leases. The other
+    parameters are the fields of `RestoreForm`."""
     is_restore = target is None
     prefix, target = aligned(prefix, target or prefix)
     fields = {"source": source, "prefix": show(prefix), "revision": revision}
@@ -187,16 +191,18 @@ def _preview_copy(
     if source_kind == "cluster":
         origin = _source_cluster(request, name)
         reader = Reader(origin)
-        is_own = origin.pk == request.cluster.pk
+        is_same_cluster = origin.pk == request.cluster.pk
         number = _resolve_revision(reader, revision, prefix, facts.notes)
-        if is_own and prefix == target and not number:
+        if is_same_cluster and prefix == target and not number:
             raise forms.ValidationError(NO_REVISION if is_restore else NO_TARGET)
         if is_restore:
             facts.title = f"Restore {keys_text} to revision {number}"
             facts.comparison = "to_revision"
             facts.arguments = arguments | {"revision": number}
             return open_preview(request, facts)
-        keys, source_text = _keys_from_cluster(reader, prefix, number, is_own=is_own)
+        keys, source_text = _keys_from_cluster(
+            reader, prefix, number, is_same_cluster=is_same_cluster
+        )
     elif source_kind == "snapshot":
         keys = snapshots.keys_under(str(file_of(origin, name)), prefix)
         source_text = f"from the snapshot {name}"
@@ -213,13 +219,13 @@ def _preview_copy(
 
 
 def _keys_from_cluster(
-    reader: Reader, prefix: bytes, revision: int, *, is_own: bool
+    reader: Reader, prefix: bytes, revision: int, *, is_same_cluster: bool
 ) -> tuple[Iterable[Key], str]:
     """Return the keys at `revision` (0: the newest), and a text such as "as of revision 7".
 
-    `is_own` is true if the keys are copied within one cluster."""
+    `is_same_cluster` is true if the keys are copied within one cluster."""
     parts = []
-    if not is_own:
+    if not is_same_cluster:
         parts.append(f"on {reader.cluster.name}")
     if revision:
         parts.append(f"as of revision {revision}")
