@@ -33,6 +33,7 @@ class Kind:
         return f"{self.noun}s"
 
     def page(self, request: ConsoleRequest, name: str) -> str:
+        """Return the URL of the page of the user or role `name`."""
         return access_url(request.cluster, f"etcd_{self.noun}", name=name)
 
 
@@ -43,7 +44,9 @@ ROLE = Kind("role", "It has no permissions yet.")
 def create(
     request: WriteRequest, kind: Kind, form: Form, plan: Callable[[], AuthStep]
 ) -> HttpResponse:
-    """Show the form for a new user or role. If it is valid, apply the step that `plan` returns."""
+    """Show the form for a new user or role. If the form is valid, create the user or role.
+
+    `plan` is called after validation, and returns the change to send to the cluster."""
     template = f"users/new_{kind.noun}.html"
     context = users_context(request, kind.section, f"Create {kind.noun}") | {"form": form}
     if form.is_valid():
@@ -69,23 +72,28 @@ def delete(
     command: str,
     detail: str,
     carry_out: Callable[[], None],
-    more: dict[str, Any],
+    extra_context: dict[str, Any],
 ) -> HttpResponse:
-    """Ask for confirmation, then delete a user or role. `detail` goes into the audit log."""
-    shown = show(name.encode())
+    """Ask for confirmation, and then call `carry_out` to delete the user or role `name`.
+
+    `command` (the equivalent etcdctl command) and `detail` go into the audit log. `extra_context`
+    is added to the template context of the confirmation page."""
+    display_name = show(name.encode())
     error = ""
     if request.method == "POST":
         if is_confirmed(request):
             with recorded(request, f"delete etcd {kind.noun}", name, command=command) as row:
                 row.detail = detail
                 carry_out()
-            messages.success(request, f"Deleted {kind.noun} {shown}.")
+            messages.success(request, f"Deleted {kind.noun} {display_name}.")
             return redirect(kind.section, request.cluster.slug)
         error = WRONG_NAME
-    context = users_context(request, kind.section, f"Delete {kind.noun}", shown, "Delete") | {
+    context = users_context(
+        request, kind.section, f"Delete {kind.noun}", display_name, "Delete"
+    ) | {
         "confirm_error": error,
         "back": kind.page(request, name),
-        **more,
+        **extra_context,
     }
     template = f"users/delete_{kind.noun}.html"
     return render(request, template, context, status=422 if error else 200)

@@ -110,6 +110,7 @@ class NameField(ParsedField):
     empty = ""
 
     def parse(self, text: str) -> str:
+        """Decode an escaped name. Raises `BadAddress` if it is invalid or too long."""
         name = text_of(text)
         if len(name.encode()) > NAME_BYTES_MAX:
             raise BadAddress(f"a name can have at most {NAME_BYTES_MAX} bytes")
@@ -177,11 +178,12 @@ def refusal(error: ClusterError) -> str:
 
 
 def directory_of(request: ConsoleRequest) -> Directory:
-    """Return the users and roles that have been loaded so far, which may not be all of them."""
+    """Return the cluster's users and roles from a cache, which may not have loaded them all yet."""
     return directories.read(request.reader)
 
 
 def ctl(request: ConsoleRequest) -> Etcdctl:
+    """Return the builder of etcdctl command lines for the request's cluster."""
     return etcdctl_for(request.cluster)
 
 
@@ -204,7 +206,7 @@ def range_access_context(request: ConsoleRequest, span: Span) -> dict[str, Any]:
 
 def access_url(cluster: Cluster, view: str, **names: str | bytes) -> str:
     """Return the URL of a page, with escaped user or role names as its query parameters."""
-    shown = {}
+    escaped_names = {}
     for parameter, name in names.items():
-        shown[parameter] = show(name.encode() if isinstance(name, str) else name)
-    return page_url(cluster, view, **shown)
+        escaped_names[parameter] = show(name.encode() if isinstance(name, str) else name)
+    return page_url(cluster, view, **escaped_names)

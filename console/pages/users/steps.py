@@ -1,4 +1,7 @@
-"""Changes to users and roles that one form previews and then applies in order."""
+"""Describes changes to etcd users and roles as steps, which can be shown before they are applied.
+
+Some forms need several requests: for example, create a role, grant it a permission, and create a
+user. The functions here only build an `AuthStep` for each request; `AuthStep.apply` sends it."""
 
 from __future__ import annotations
 
@@ -67,7 +70,10 @@ def grant_role(request: ConsoleRequest, user: str, role: str) -> AuthStep:
 
 
 def set_permission(request: ConsoleRequest, role: EtcdRole, new: Permission) -> list[AuthStep]:
-    """The steps that replace the role's permission on a range."""
+    """Return the steps that give `role` the permission `new`.
+
+    A grant doesn't always replace an old permission on the same range. If such a permission would
+    still allow more than `new`, the first step revokes it."""
     grant = AuthStep(
         f"Allow the role to {new.kind_words} keys {bounds_text(new)}",
         "grant permission",
@@ -93,6 +99,10 @@ def generate_password() -> str:
     return secrets.token_urlsafe(18)
 
 
-def digest(steps: Sequence[AuthStep], *facts: object) -> str:
-    """Return a hash of a preview, to detect changes before it is confirmed."""
-    return hashlib.sha256(repr(([step.command for step in steps], facts)).encode()).hexdigest()[:32]
+def digest(steps: Sequence[AuthStep], *other_details: object) -> str:
+    """Hash the steps and other details that a preview shows.
+
+    If the hash is different when the user confirms, the preview was outdated."""
+    return hashlib.sha256(
+        repr(([step.command for step in steps], other_details)).encode()
+    ).hexdigest()[:32]

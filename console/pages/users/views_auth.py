@@ -1,8 +1,8 @@
-"""Enables and disables authentication, with a reason for the audit log.
+"""Views that enable and disable a cluster's authentication.
 
-A password can't be tested while authentication is off. So that the console is never locked out, it
-creates its own etcd user and saves that user's password before it enables authentication.
-"""
+Enabling authentication could lock the console out, because a password can't be tested while
+authentication is off. The console therefore first creates its own etcd user with the root role, and
+saves that user's password."""
 
 from __future__ import annotations
 
@@ -44,6 +44,10 @@ _enable_lock = threading.Lock()
 
 
 class SwitchForm(PasswordForm):
+    """Confirms enabling or disabling authentication.
+
+    The form asks for a password only if the user root must be created."""
+
     reason = forms.CharField(max_length=500, help_text="For the audit log.")
     creates_root = False
 
@@ -68,15 +72,15 @@ def enable_auth(request: WriteRequest) -> HttpResponse:
 def _preview_or_enable(request: WriteRequest) -> HttpResponse:
     if auth.is_enabled(request.reader):
         return _redirect_unchanged(request, "on")
-    names = auth.user_names(request.reader)
+    existing_users = auth.user_names(request.reader)
     form = SwitchForm.posted(request)
-    form.creates_root = ROOT not in names
+    form.creates_root = ROOT not in existing_users
     root_password = form.cleaned_data["password"] if form.is_valid() else ""
-    name = _console_user_name(request.cluster, names)
+    name = _console_user_name(request.cluster, existing_users)
     password = steps.generate_password()
     plan = [
-        *_root_steps(request, names, root_password),
-        *_console_steps(request, names, name, password),
+        *_root_steps(request, existing_users, root_password),
+        *_console_steps(request, existing_users, name, password),
     ]
     if form.is_valid() and is_confirmed(request):
         for step in plan:
@@ -84,44 +88,46 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
         _store_credentials(request, name, password)
         return _enable(request, form)
     directory = directory_of(request)
-    remaining = users_by_access(directory)
+    user_groups = users_by_access(directory)
     context = {
         "steps": plan,
         "console_user": name,
         "directory": directory,
-        "admins": dict.fromkeys([ROOT, name, *remaining.admins]),
-        "limited": [user for user in remaining.limited if user != ROOT],
-        "without": [user for user in remaining.without if user not in (ROOT, name)],
+        "admins": dict.fromkeys([ROOT, name, *user_groups.admins]),
+        "limited": [user for user in user_groups.limited if user != ROOT],
+        "without": [user for user in user_groups.without if user not in (ROOT, name)],
     }
     return _render_form(request, "enable", form, context)
 
 
-def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[AuthStep]:
+def _root_steps(
+    request: ConsoleRequest, existing_users: list[str], password: str
+) -> list[AuthStep]:
     """Return the missing steps that create the user root and give it the root role.
 
     The server requires both before it enables authentication (spec/auth.md §3)."""
     grant = steps.grant_role(request, ROOT, ROOT)
-    if ROOT not in names:
+    if ROOT not in existing_users:
         return [steps.create_user(request, ROOT, password, "with the password below"), grant]
     return [] if auth.user(request.reader, ROOT).is_admin else [grant]
 
 
-def _console_user_name(cluster: Cluster, names: list[str]) -> str:
-    """Return the name for the console's own etcd user. `names` lists the existing users.
+def _console_user_name(cluster: Cluster, existing_users: list[str]) -> str:
+    """Return the name for the console's own etcd user.
 
     If this connection has created a user before, reuse it. Otherwise choose an unused name, because
     an existing user may belong to another console, which still needs its password."""
     if cluster.etcd_user.startswith(CONSOLE_USER):
         return cluster.etcd_user
     candidates = (f"{CONSOLE_USER}-{number}" if number > 1 else CONSOLE_USER for number in count(1))
-    return next(name for name in candidates if name not in names)
+    return next(name for name in candidates if name not in existing_users)
 
 
 def _console_steps(
-    request: ConsoleRequest, names: list[str], name: str, password: str
+    request: ConsoleRequest, existing_users: list[str], name: str, password: str
 ) -> list[AuthStep]:
     step = steps.create_user(request, name, password, "for this console")
-    if name in names:
+    if name in existing_users:
         step = AuthStep(
             f"Generate a new password for {name}",
             "set etcd password",

@@ -57,8 +57,8 @@ def roles(request: ConsoleRequest) -> HttpResponse:
     directory = directory_of(request)
     loaded = {etcd_role.name: etcd_role for etcd_role in directory.roles}
     page = matching[skip : skip + PAGE_ROLES]
-    more = auth.roles(request.reader, [name for name in page if name not in loaded])
-    loaded |= {etcd_role.name: etcd_role for etcd_role in more}
+    fetched_roles = auth.roles(request.reader, [name for name in page if name not in loaded])
+    loaded |= {etcd_role.name: etcd_role for etcd_role in fetched_roles}
     shown = [loaded[name] for name in page if name in loaded]
     context = users_context(request, "roles") | {
         "command": ctl(request).line("role list"),
@@ -73,8 +73,10 @@ def roles(request: ConsoleRequest) -> HttpResponse:
 
 
 def _holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Return the template context that lists the users who have `role`, among the users fetched so
-    far. The list is None if permission is denied."""
+    """Return the template context whose `holders` lists the users who have `role`.
+
+    The list is incomplete if not all users are loaded yet. It is None if the cluster denies listing
+    the users."""
     try:
         directory = directory_of(request)
     except Denied:
@@ -83,8 +85,7 @@ def _holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
 
 
 def _all_holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Return the template context whose `holders` lists all users who have `role`. It is None if
-    not all users could be fetched."""
+    """Like `_holders_context`, but `holders` is also None if the list could be incomplete."""
     context = _holders_context(request, role)
     directory = context["directory"]
     is_complete = isinstance(directory, Directory) and not directory.users_left_out
@@ -131,7 +132,7 @@ def delete_role(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("role delete", name),
         detail=f"with {'; '.join(granted) or 'no permissions'}",
         carry_out=lambda: auth.delete_role(request.writer, name),
-        more={"etcd_role": etcd_role, **_all_holders_context(request, name)},
+        extra_context={"etcd_role": etcd_role, **_all_holders_context(request, name)},
     )
 
 
@@ -165,7 +166,7 @@ def _grant_preview_context(
     request: ConsoleRequest, role: EtcdRole, permission: Permission
 ) -> dict[str, object]:
     key_and_end = (permission.key, permission.range_end)
-    same = [
+    on_same_range = [
         granted for granted in role.permissions if (granted.key, granted.range_end) == key_and_end
     ]
     plan = steps.set_permission(request, role, permission)
@@ -174,7 +175,7 @@ def _grant_preview_context(
         "revokes_first": len(plan) > 1,
         "count": count_keys(request.reader, permission.span),
         "odd": unusual_range(permission),
-        "replaced": next((held for held in same if held != permission), None),
+        "replaced": next((held for held in on_same_range if held != permission), None),
         "is_same": role.has_exactly(permission),
         **_all_holders_context(request, role.name),
     }

@@ -57,6 +57,7 @@ class NamesField(NameField):
     empty: Any = ()
 
     def parse(self, text: str) -> Any:
+        """Return the distinct names. Raises `BadAddress` for an invalid name or too many names."""
         words = text.replace(",", " ").split()
         if len(words) > USERS_MAX:
             raise BadAddress(f"enter at most {USERS_MAX} names")
@@ -64,10 +65,12 @@ class NamesField(NameField):
 
 
 def _manages_accounts(request: ConsoleRequest) -> bool:
-    """Whether the form also gives people console accounts and roles.
+    """Whether the form also gives people console accounts and roles. There are three conditions:
 
-    The connection must use personal etcd users, because an account would otherwise get all of the
-    connection's access. Single sign-on must be off, because it overwrites roles at each sign-in."""
+    - The current account is a console admin.
+    - Each person signs in to the cluster with their own etcd user. Otherwise, a new account would
+      get all permissions of the connection's shared etcd user.
+    - Single sign-on is off, because it overwrites an account's roles at each sign-in."""
     return bool(request.cluster.asks_sign_in and request.user.is_admin and not settings.OIDC_ISSUER)
 
 
@@ -86,12 +89,17 @@ class TeamForm(Form):
         return _manages_accounts(self.request)
 
     def clean_name(self) -> str:
+        """Return the role's name. Raises `ValidationError` if it is empty or is "root"."""
         name: str = self.cleaned_data["name"].strip()
         if name in (ROOT, ""):
             raise forms.ValidationError("Choose another name. The role root has full access.")
         return name
 
     def clean_people(self) -> tuple[str, ...]:
+        """Return the names of the people who get a console account.
+
+        Raises `PermissionDenied` if there are names but this form may not create accounts, and
+        `ValidationError` if a name can't be used for an account."""
         people: tuple[str, ...] = self.cleaned_data["people"]
         if people and not self.offers_accounts:
             raise PermissionDenied(
@@ -113,6 +121,8 @@ class TeamForm(Form):
 
 
 class DigestForm(Form):
+    """The hash of the preview that the user confirmed, to detect that the preview is outdated."""
+
     digest = forms.CharField()
 
 
@@ -121,7 +131,7 @@ class DigestForm(Form):
 def team_access(request: WriteRequest) -> HttpResponse:
     """Show the form and, once it is filled in, the preview. POST applies the previewed steps."""
     form = TeamForm.previewed(request)
-    shown = DigestForm.posted(request)
+    confirmation = DigestForm.posted(request)
     context = users_context(request, "roles", "Give a team access") | {
         "form": form,
         "has_single_sign_on": bool(settings.OIDC_ISSUER),
@@ -130,16 +140,16 @@ def team_access(request: WriteRequest) -> HttpResponse:
     }
     if form.is_valid():
         context |= _preview(request, form.team())
-        if shown.is_valid() and shown.cleaned_data["digest"] == context["digest"]:
+        if confirmation.is_valid() and confirmation.cleaned_data["digest"] == context["digest"]:
             return _apply(request, context | {"query": urlencode(form.confirmed_values())})
-        if shown.is_bound:
+        if confirmation.is_bound:
             return render(request, "users/team.html", context | {"is_stale": True}, status=409)
     return render(request, "users/team.html", context, status=form.status)
 
 
 def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     role: EtcdRole | None = auth.get_or_none(auth.role, request.reader, team.role)
-    held = role.permissions if role else ()
+    current_permissions = role.permissions if role else ()
     existing = {user.name: user for user in auth.users(request.reader, list(team.users))}
     passwords = {name: steps.generate_password() for name in team.users if name not in existing}
     plan = [] if role else [steps.create_role(request, team.role)]
@@ -152,7 +162,9 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
         if name in passwords or team.role not in existing[name].roles:
             plan.append(steps.grant_role(request, name, team.role))
     holders = directory_of(request).holders_of(team.role) if role else ()
-    others = [permission for permission in held if permission != team.permission]
+    other_permissions = [
+        permission for permission in current_permissions if permission != team.permission
+    ]
     accounts = {account.username for account in Account.objects.filter(username__in=team.people)}
     new_accounts = [name for name in team.people if name not in accounts]
     console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
@@ -166,10 +178,12 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
         "passwords": passwords,
         "count": count_keys(request.reader, team.permission.span),
         "is_folder": team.permission.key.endswith(b"/"),
-        "replaced": [other for other in others if other.span == team.permission.span],
-        "other_permissions": [other for other in others if other.span != team.permission.span],
+        "replaced": [other for other in other_permissions if other.span == team.permission.span],
+        "other_permissions": [
+            other for other in other_permissions if other.span != team.permission.span
+        ],
         "other_holders": [name for name in holders if name not in team.users],
-        "digest": steps.digest(plan, held, new_accounts, granted),
+        "digest": steps.digest(plan, current_permissions, new_accounts, granted),
     }
 
 

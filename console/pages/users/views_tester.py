@@ -1,7 +1,8 @@
-"""The views of the "Check access" page.
+"""The views of the "Check access" page, which answers three questions about etcd's permissions:
 
-The page answers three questions. May a given user send a given request? Which users can access a
-key range? Do any users or roles look misconfigured?"""
+- May a given user send a given request?
+- Which users can access a key range?
+- Do any users or roles look misconfigured?"""
 
 from __future__ import annotations
 
@@ -154,10 +155,10 @@ def _roles_that_would_allow(
 ) -> list[str]:
     names = {role.name for role in user_roles}
     try:
-        others = [role for role in directory_of(request).roles if role.name not in names]
+        other_roles = [role for role in directory_of(request).roles if role.name not in names]
     except Denied:
         return []
-    return list(sufficient_roles(user_roles, others, requirements))
+    return list(sufficient_roles(user_roles, other_roles, requirements))
 
 
 def _findings_context(request: ConsoleRequest) -> dict[str, Any]:

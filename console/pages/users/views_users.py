@@ -38,9 +38,12 @@ from console.web.layout import is_dialog, pager
 PAGE_USERS = 50
 COLUMNS_MAX = 24
 RANGES_COUNTED = 8
+"""The most permissions that are listed, with their key counts, to confirm a role change."""
 
 
 class NewUserForm(PasswordForm):
+    """A new etcd user. If `signs_in` is "nothing", the user is created without a password."""
+
     name = NameField()
     signs_in = forms.CharField(required=False)
 
@@ -49,6 +52,8 @@ class NewUserForm(PasswordForm):
 
 
 class ChangePasswordForm(PasswordForm):
+    """A new password. If `keep` is set, the console also updates its stored copies."""
+
     keep = forms.BooleanField(required=False)
 
 
@@ -88,14 +93,14 @@ def users(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/list.html", context)
 
 
-def _columns(known: list[str], shown: list[EtcdUser], query: str) -> tuple[list[str], int]:
+def _columns(role_names: list[str], shown: list[EtcdUser], query: str) -> tuple[list[str], int]:
     """Return the roles to show as columns, and the number of roles that don't fit.
 
     Roles of the listed users have priority. The root role can be granted without having been
     created, so it is always a candidate.
     """
     granted = {role for etcd_user in shown for role in etcd_user.roles}
-    names = [ROOT, *(name for name in known if name != ROOT)]
+    names = [ROOT, *(name for name in role_names if name != ROOT)]
     names = [name for name in names if query.lower() in show(name.encode()).lower()]
     selected = sorted(names, key=lambda name: name not in granted)[:COLUMNS_MAX]
     return [name for name in names if name in selected], len(names) - len(selected)
@@ -112,13 +117,13 @@ def user(request: ConsoleRequest) -> HttpResponse:
         "etcd_user": etcd_user,
         "etcd_roles": roles,
         "reach": ranges_by_right(roles),
-        "grantable": _grantable(request, etcd_user),
+        "grantable": _grantable_roles(request, etcd_user),
         "command": ctl(request).line("user get", name, detail=True),
     }
     return render(request, "users/user.html", context)
 
 
-def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
+def _grantable_roles(request: ConsoleRequest, user: EtcdUser) -> list[str]:
     try:
         names = auth.role_names(request.reader)
     except Denied:
@@ -155,7 +160,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("user delete", name),
         detail=f"held {', '.join(etcd_user.roles) or 'no role'}",
         carry_out=carry_out,
-        more={"etcd_user": etcd_user},
+        extra_context={"etcd_user": etcd_user},
     )
 
 
@@ -188,13 +193,13 @@ def user_password(request: WriteRequest) -> HttpResponse:
 def _store_password(request: ConsoleRequest, name: str, password: str) -> None:
     """Update the console's stored copies of a changed password, so that it can still sign in."""
     cluster: Cluster = request.cluster
-    own = cluster.credentials
+    personal_credentials = cluster.credentials
     if name == cluster.etcd_user:
         cluster.etcd_password_encrypted = encrypt(password)
         cluster.save(update_fields=["etcd_password_encrypted", "changed_at"])
         detail = "password of its user"
         note(request, "change connection", cluster.name, detail=detail, cluster=cluster)
-    if own and name == own.user:
+    if personal_credentials and name == personal_credentials.user:
         clients.forget(cluster)
         remember(request.session, cluster, PersonalCredentials(name, password))
 
@@ -215,16 +220,17 @@ def user_role(request: WriteRequest) -> HttpResponse:
             return redirect("users", request.cluster.slug)
         return redirect(USER.page(request, name))
     [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
-    counted = etcd_role.permissions[:RANGES_COUNTED]
+    listed_permissions = etcd_role.permissions[:RANGES_COUNTED]
     shown = show(name.encode())
     context = users_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
         "verb": verb,
         "etcd_user": etcd_user,
         "etcd_role": etcd_role,
         "counted": [
-            (permission, count_keys(request.reader, permission.span)) for permission in counted
+            (permission, count_keys(request.reader, permission.span))
+            for permission in listed_permissions
         ],
-        "left_out": len(etcd_role.permissions) - len(counted),
+        "left_out": len(etcd_role.permissions) - len(listed_permissions),
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
         "back": request.GET.get("back", ""),
