@@ -1,8 +1,12 @@
 """The WebSocket that streams watch events to the watch page.
 
-The browser first reports which events it has already shown, so that a reconnect loses none. Each
-message must be acknowledged before the next is sent. If the browser is too slow, the oldest events
-are dropped and only their number is shown."""
+1. The browser's first message, the "hello", reports its position: the revision that it has reached
+   in each key range. No events are therefore lost after a reconnect.
+2. The console opens a `Feed`, which watches the ranges from that position and buffers the events.
+3. The console sends the buffered events as HTML, and waits for the browser's acknowledgement before
+   it sends more.
+
+If the browser is too slow, the oldest events are dropped and only their number is shown."""
 
 from __future__ import annotations
 
@@ -70,12 +74,13 @@ class WatchConsumer(LiveConsumer):
         await super().connect()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
-        """Handle a JSON message from the watch page.
+        """Handle a JSON message from the watch page. A message can have these fields:
 
-        The first message says where to resume: `page` is the watch position when the page was
-        rendered, and `had` is the last position received before a reconnect. Later, `{"ack": 1}`
-        acknowledges a message, `{"pause": true}` pauses the event list, and `{"clear": 1}` reports
-        that the user has emptied it."""
+        - `page`, in the first message: the watch position when the page was rendered.
+        - `had`, in the first message: the last position that was received before a reconnect.
+        - `ack`: the browser has received the last message.
+        - `pause`: true pauses the event list, and false resumes it.
+        - `clear`: the user has emptied the event list."""
         if not text_data or len(text_data) > MESSAGE_BYTES_MAX:
             return
         try:
@@ -146,7 +151,8 @@ class WatchConsumer(LiveConsumer):
             cursor.keys: cursor.revision
             for cursor in starts(scope.ranges, received.cursors, page.cursors)
         }
-        # A range without a cursor was denied for the page, and will be denied again.
+        # A range has no start revision if the cluster denied access to it when the page was loaded.
+        # The default hardly matters, because the cluster will deny the watch too.
         wanted = {keys: start_revisions.get(keys, page.last + 1) for keys in scope.ranges}
         read = database_sync_to_async(self._recent_revisions, thread_sensitive=False)
         recent, newest = await read(scope)
@@ -166,7 +172,9 @@ class WatchConsumer(LiveConsumer):
         return feed
 
     def _recent_revisions(self, scope: Scope) -> tuple[int, int]:
-        """The oldest revision that may be watched, and the newest. Raises `ClusterError`."""
+        """Return (oldest revision that may be watched, newest revision).
+
+        Return (0, 0) if access to all ranges is denied. Raises `ClusterError` if a read fails."""
         reader = Reader(self.cluster)
         for keys in scope.ranges:
             with suppress(Denied):  # the feed reports denied ranges to the user
@@ -188,7 +196,7 @@ class WatchConsumer(LiveConsumer):
         self, request: HttpRequest, feed: Feed, scope: Scope, position: Position
     ) -> None:
         sent: dict[str, str] = {}
-        rate = _Rate()
+        rate = _EventRate()
         connection = self.cluster.changed_at, self.cluster.credentials
         while True:
             if (self.cluster.changed_at, self.cluster.credentials) != connection:
@@ -230,18 +238,18 @@ def _reached_revision(position: Position) -> int:
     return position.last
 
 
-class _Rate:
+class _EventRate:
     """Measures events per second, updated at most once a second."""
 
     def __init__(self) -> None:
-        self._at = time.monotonic()
+        self._measured_at = time.monotonic()
         self._arrived = 0
         self._rate = 0
 
     def update(self, arrived: int) -> int:
-        elapsed = time.monotonic() - self._at
+        elapsed = time.monotonic() - self._measured_at
         if elapsed >= 1.0:
             self._rate = round((arrived - self._arrived) / elapsed)
-            self._at = time.monotonic()
+            self._measured_at = time.monotonic()
             self._arrived = arrived
         return self._rate

@@ -1,4 +1,11 @@
-"""Builds the template context and the HTML fragments of the watch page."""
+"""Builds the template context of the watch page, and the HTML fragments that its WebSocket sends.
+
+The page has three parts that change:
+
+- The rows list the events, newest first. Repeated changes of a key can be combined ("folded") into
+  one row, so that a busy key doesn't fill the list. A `Fold` holds the changes of one row.
+- The chips are badges that show the state of the watch, such as "live" or "connecting".
+- The counters show, for example, the number of events per second."""
 
 from __future__ import annotations
 
@@ -49,7 +56,9 @@ class SentRows:
         self._folds.clear()
 
     def continue_in(self, fold: Fold) -> None:
-        """Add the earlier changes of the same row to `fold`, and remember the result."""
+        """If a row was sent for the same key and kind of change, add its changes to `fold`.
+
+        Then remember `fold` for the key's next change, unless it has too many lines."""
         name = (fold.entry.first, fold.entry.verb)
         if earlier := self._folds.pop(name, None):
             fold.absorb(earlier)
@@ -96,7 +105,9 @@ def rows_of(
 
 
 def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
-    """Use a live event's arrival as its time, unless the exact time is known."""
+    """Return `row` with the time at which its event reached the console.
+
+    The row is unchanged if its exact time is known, or if its revision is before `live_from`."""
     if row.entry.revision < live_from or row.change.precision == "exact":
         return row
     arrival = datetime.fromtimestamp(batch.arrived_at[row.entry.revision], UTC)
@@ -106,8 +117,10 @@ def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
 def rows_html(
     cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int, sent: SentRows
 ) -> str:
-    """Render a batch of watch events as HTML rows for the top of the event list. Revisions from
-    `live_from` on were written during the watch, so their arrival gives their time."""
+    """Render a batch of watch events as HTML rows for the top of the event list.
+
+    `live_from` is the first revision written after the watch began. Events from that revision on
+    show the time at which they arrived, unless their exact time is known."""
     # Don't fold if events are missing, because a row could show an outdated change as the latest.
     folds = scope.folds and not batch.gaps
     rows = rows_of(cluster, batch.events, folds=folds)

@@ -1,8 +1,13 @@
-"""Parses the watch page's URL into key ranges, filters and a start revision.
+"""Parses the watch page's URL into a `Scope`: the key ranges, filters and start revision to watch.
 
-The parameters can be repeated. Each `prefix` is one range, and so is each pair of `key` and `end`.
-A `key` alone is a single key, and an `end` alone starts at the lowest key. An invalid range is
-reported and ignored."""
+A URL can name several ranges by repeating these parameters:
+
+- `prefix=/app/` is all keys with that prefix.
+- `key=a&end=c` is the range from `a` up to, but not including, `c`.
+- `key` without `end` is a single key.
+- `end` without `key` is all keys before `end`.
+
+An invalid parameter is ignored, and described in `Scope.errors`."""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ class Scope:
 
     @property
     def folds(self) -> bool:
-        """Whether repeated changes share a row. A watch of one key lists them all."""
+        """Whether repeated changes of a key share one row. False if only one key is watched."""
         return self.change_filter.folds and not self.is_one_key
 
     @property
@@ -70,7 +75,9 @@ class Scope:
         return is_wanted_kind and self.change_filter.shows(event.key)
 
     def query(self, *, without: KeyRange | None = None, start: bool = True) -> Pairs:
-        """Return the query parameters that describe this watch."""
+        """Return the query parameters that describe this watch.
+
+        The range `without` is left out. If `start` is false, the start revision is left out too."""
         pairs = [pair for keys in self.requested if keys != without for pair in pairs_of(keys)]
         if self.kind != "all":
             pairs.append(("show", self.kind))
@@ -80,6 +87,7 @@ class Scope:
 
 
 def pairs_of(keys: KeyRange) -> Pairs:
+    """Return the query parameters that describe a key range, as (name, value)."""
     if keys == prefix_range(keys.start):
         return [("prefix", show(keys.start))]
     if keys == one_key(keys.start):

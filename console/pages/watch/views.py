@@ -1,4 +1,7 @@
-"""The watch page. It also works without scripts; with them, a WebSocket adds new events."""
+"""The watch page, which lists the changes in some key ranges.
+
+This view renders the recent events, so the page also works without JavaScript. With JavaScript, a
+WebSocket (consumer.py) then adds new events as they happen."""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ ROWS_AT_FIRST = 50
 
 @dataclass(frozen=True, slots=True)
 class RangeHistory:
-    """The history of one range, or the error from reading it."""
+    """The history of one range, or the error from reading it.
+
+    `newest` is the cluster's newest revision. `recent_start` is the oldest revision from which the
+    console may replay events."""
 
     keys: KeyRange
     newest: int = 0
@@ -95,8 +101,8 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
             if start < recent:
                 start = max(recent, newest - PAGE_REVISIONS + 1)
             if start > newest:
-                nothing = History((), start, 0, start - 1, newest, 0, True)
-                return RangeHistory(keys, newest, nothing, recent_start=recent)
+                empty_history = History((), start, 0, start - 1, newest, 0, True)
+                return RangeHistory(keys, newest, empty_history, recent_start=recent)
             until = min(newest, start + PAGE_REVISIONS - 1)
             scan = reader.scan(keys, start=start, until=until)
             history = scan.newest(shared_by=len(scope.ranges))
@@ -104,7 +110,8 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
         except Denied as error:
             return RangeHistory(keys, error=error)
 
-    # Take the request's read slot here, on behalf of the pool's threads.
+    # Read slots limit how many views hold large values in memory. Take this view's slot in the
+    # request's thread, before the pool's threads start reading.
     reader.take_read_slot(scope.ranges[0].start)
     with ThreadPoolExecutor(len(scope.ranges)) as pool:
         ranges = list(pool.map(read_range, scope.ranges))

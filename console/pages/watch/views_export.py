@@ -1,4 +1,9 @@
-"""Exports the events of a watch as NDJSON; a line marks missing events."""
+"""Downloads the events of the watch page as an NDJSON file, with one event per line.
+
+If events are missing, the file has a line whose field `gap` gives the reason:
+
+- "compacted": the cluster no longer has the oldest events.
+- "not exported": the export stopped early, for example at its size limit."""
 
 from __future__ import annotations
 
@@ -26,10 +31,9 @@ EXPORT_BYTES_MAX = 32 * 1024 * 1024
 
 @allow(Role.VIEWER)
 def export(request: ConsoleRequest) -> HttpResponse:
-    """Export the events in a range of revisions as NDJSON, including those that the page omitted.
+    """Export the events from revision `from` to revision `to`, which are query parameters.
 
-    A line with `gap` marks missing events.
-    """
+    The file also has the events that didn't fit on the watch page."""
     scope = scope_of(request.GET)
     first = number_of(request.GET.get("from", ""))
     last = number_of(request.GET.get("to", ""))
@@ -51,7 +55,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
         if len(lines) >= EXPORT_EVENTS_MAX or size > EXPORT_BYTES_MAX:
             stopped_at = event.revision
             break
-        lines.append(_line(_event(event)))
+        lines.append(_line(_event_record(event)))
         size += len(lines[-1])
     for keys, scan in zip(scope.ranges, scans, strict=True):
         covered = scan.covered()
@@ -75,7 +79,7 @@ def _line(record: dict[str, Any]) -> bytes:
     return json.dumps(record, ensure_ascii=False).encode() + b"\n"
 
 
-def _event(event: Event) -> dict[str, Any]:
+def _event_record(event: Event) -> dict[str, Any]:
     """Convert an event to JSON without loss: 64-bit numbers as strings, bytes as base64.
 
     `key_text` is the key in readable form.
@@ -85,12 +89,12 @@ def _event(event: Event) -> dict[str, Any]:
         "type": event.kind.upper(),
         "key": base64.b64encode(event.key).decode(),
         "key_text": show(event.key),
-        "now": _key(event.now),
-        "before": _key(event.prev),
+        "now": _key_record(event.now),
+        "before": _key_record(event.prev),
     }
 
 
-def _key(key: Key | None) -> dict[str, str] | None:
+def _key_record(key: Key | None) -> dict[str, str] | None:
     if key is None:
         return None
     return {
