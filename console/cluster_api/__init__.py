@@ -4,8 +4,9 @@ as immutable records.
 A `Reader` can only read, and a `Writer` can also write. Views get only a `Reader` for GET requests,
 so opening a page can't change a cluster.
 
-A connection stores the ID of the first cluster that responds, and then uses only endpoints that
-report this ID. Advertised URLs are used only for calls to one particular member.
+A connection (the model `Cluster`) is the saved endpoints and credentials of one cluster. It stores
+the ID of the first cluster that responds, and then uses only endpoints that report this ID. The
+client URLs that members advertise are used only for calls to one particular member.
 """
 
 from console.cluster_api.client_pool import check_endpoint, clients

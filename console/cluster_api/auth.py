@@ -1,6 +1,7 @@
 """Reads and changes a cluster's users, roles and authentication setting.
 
-The returned records never contain a password or a password hash."""
+The returned records never contain a password or a password hash. A failed call raises
+`ClusterError`."""
 
 from __future__ import annotations
 
@@ -26,6 +27,7 @@ from kvserver.proto import auth_pb2, rpc_pb2
 
 
 def is_enabled(reader: Reader) -> bool:
+    """Whether authentication is enabled in the cluster."""
     try:
         return reader._read(auth_status).enabled
     except (Denied, SignInRejected):
@@ -90,8 +92,8 @@ def users(reader: Reader, names: list[str]) -> list[EtcdUser]:
 
 
 def roles(reader: Reader, names: list[str] | tuple[str, ...]) -> list[EtcdRole]:
-    """Read the named roles, skipping those that no longer exist. The role root is always included,
-    because a user can have it although it was never added."""
+    """Read the named roles, skipping those that no longer exist. The role `root` is never skipped,
+    because it can be granted to a user without being created first."""
     entries = [get_or_none(role, reader, name) for name in names]
     return [
         entry or EtcdRole(name)
@@ -101,11 +103,13 @@ def roles(reader: Reader, names: list[str] | tuple[str, ...]) -> list[EtcdRole]:
 
 
 def try_empty_password(writer: Writer, name: str) -> str:
-    """Try to log in as a user with an empty password.
+    """Try to log in as a user with an empty password, and return the outcome:
 
-    Returns "open" if that succeeds, "none" if the user has no password and can only use a
-    certificate (spec/auth.md §1), and "closed" otherwise.
-    """
+    - "open": the login succeeded.
+    - "none": the user has no password and can only use a certificate (spec/auth.md §1).
+    - "closed": the login was rejected for another reason.
+
+    Raises `Unreachable` if the cluster doesn't respond."""
     try:
         _sign_in_without_password(writer, name)
     except Unreachable:
@@ -190,4 +194,4 @@ def try_sign_in(cluster: Cluster) -> None:
     `ClusterError` on failure. Any credentials pass while authentication is off."""
     connection = clients.connect(cluster)
     with connection.client, cluster_errors():
-        connection.checked().with_options(timeout_seconds=READ_SECONDS).status()
+        connection.checked_client().with_options(timeout_seconds=READ_SECONDS).status()

@@ -1,4 +1,7 @@
-"""Reads the authors and times of revisions. Keydeck's members record them; etcd's don't."""
+"""Asks the members who wrote a revision (its author: an etcd user and a client address), and when.
+
+Keydeck's members record this; etcd's don't. The records aren't replicated, so several members are
+asked and their responses are combined."""
 
 from __future__ import annotations
 
@@ -45,8 +48,9 @@ _lock = threading.Lock()
 
 
 def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> AdjacentChanges | None:
-    """Ask the members that responded in `health` for the revision at a time. Returns None if they
-    have no records, or don't show them to this user."""
+    """Find the revision that the cluster had at the time `at`. Only members that responded in
+    `health` are asked. Returns None if there is no leader, or if the members have no recorded times
+    or don't show them to this user."""
     endpoints = [Endpoint.parse(row.member.reached_at) for row in health.rows if row.member.status]
     if not endpoints or not health.leader:
         return None

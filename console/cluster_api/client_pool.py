@@ -1,4 +1,7 @@
-"""Keeps the etcd clients that all pages share: one per cluster connection and etcd user."""
+"""Keeps the etcd clients that all pages share: one per cluster connection and etcd user.
+
+An endpoint's address can later be reused by another cluster. So before a client is returned, the
+cluster ID that each endpoint reports is compared with the ID stored in the `Cluster` row."""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ class Connection:
     replay_limit: ReplayLimit
     used_at: float = 0.0
 
-    def checked(self) -> Client:
+    def checked_client(self) -> Client:
         """Check which cluster the endpoints belong to, and return the client. Raises `OtherCluster`
         if only endpoints of another cluster respond."""
         self.guard.check(CHECK_SECONDS)
@@ -54,9 +57,11 @@ class ClientPool:
     def of(self, cluster: Cluster) -> Client:
         """Return the shared client of `cluster`. Call this before each request, because it checks
         the endpoints. Raises `OtherCluster` if only endpoints of another cluster respond."""
-        return self.connection(cluster).checked()
+        return self.connection(cluster).checked_client()
 
     def connection(self, cluster: Cluster) -> Connection:
+        """Return the pool's entry for `cluster`, and create it if needed. Unlike `of`, this doesn't
+        check the endpoints."""
         now = time.monotonic()
         key = (cluster.pk, cluster.credentials, cluster.changed_at)
         with self._lock:
@@ -132,7 +137,7 @@ def client_config(cluster: Cluster) -> ClientConfig:
 
 def check_endpoint(text: str, *, prefers_tls: bool = False) -> str:
     """Return the endpoint in its normalised form. With `prefers_tls`, an endpoint without a scheme
-    gets https://. Raises `ValueError`."""
+    gets https://. Raises `ValueError` if `text` isn't a valid endpoint."""
     if prefers_tls and "://" not in text:
         text = f"https://{text}"
     return str(Endpoint.parse(text))

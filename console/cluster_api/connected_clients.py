@@ -1,4 +1,4 @@
-"""Lists and disconnects the clients of a Keydeck cluster."""
+"""Lists and disconnects the clients of a Keydeck cluster, and finds its most requested keys."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CALL_SECONDS = 5.0
 def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClient] | None:
     """List the clients connected to the cluster, the busiest first. If `address` is given, return
     only that client and its watches. Returns None for an etcd cluster, which can't list its
-    clients. Raises `ClusterError`."""
+    clients. Raises `ClusterError` if the call fails."""
     try:
         return clients_service.list_clients(clients.of(cluster), CALL_SECONDS, address)
     except CallFailed as error:
@@ -36,7 +36,7 @@ def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClie
 
 def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
     """Count requests per key for `seconds`, and return the busiest keys first. Returns None for an
-    etcd cluster, which can't count them. Raises `ClusterError`."""
+    etcd cluster, which can't count them. Raises `ClusterError` if the call fails."""
     try:
         return clients_service.busy_keys(clients.of(cluster), seconds, CALL_SECONDS)
     except CallFailed as error:
@@ -56,13 +56,13 @@ def _error(cluster: Cluster, error: CallFailed) -> ClusterError:
 
 
 def disconnect(cluster: Cluster, address: str) -> None:
-    """Close a client's connection. Raises `ClusterError`."""
+    """Close a client's connection. Raises `ClusterError` if the call fails."""
     with cluster_errors():
         clients_service.disconnect(clients.of(cluster), CALL_SECONDS, address)
 
 
 def cancel_watch(cluster: Cluster, address: str, stream_id: int, watch_id: int) -> None:
-    """Cancel one watch of a client. Raises `ClusterError`."""
+    """Cancel one watch of a client. Raises `ClusterError` if the call fails."""
     with cluster_errors():
         client = clients.of(cluster)
         clients_service.cancel_watch(client, CALL_SECONDS, address, stream_id, watch_id)

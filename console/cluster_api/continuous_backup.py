@@ -4,7 +4,9 @@ A target is the place where a backup is stored: `<connection's directory>/contin
 an admin points the connection at another cluster, the backup continues with the next number. If a
 service outside the console records the backup, that service's URL is the only target.
 
-Functions that read raise `BackupError` or `OSError`.
+A period is a range of times and revisions that the backup can restore.
+
+If a target can't be read, the functions raise `BackupError` or `OSError`.
 """
 
 from __future__ import annotations
@@ -37,10 +39,10 @@ def _target(directory: Path, number: int) -> backup.Target:
 
 
 class ConnectionRunner(backup.Runner):
-    """Backs up the cluster that a connection leads to, with the stored credentials.
+    """Backs up a connection's cluster, with the stored credentials.
 
-    The runner doesn't share the pages' client, because it discards its token after a failed call.
-    The pages must keep their token: a cluster without a quorum can't issue a new token."""
+    The runner discards its auth token after a failed call. The pages must keep their token, because
+    a cluster without a quorum can't issue a new one. So the runner has a separate client."""
 
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._directory = directory_of(cluster)
@@ -80,11 +82,11 @@ def periods(cluster: Cluster) -> list[backup.Period]:
 
 def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Moment:
     """Find the backup's state at `time`, or at `revision` (0: the newest) if `time` is None.
-    Raises `NotRestorable`."""
-    known = periods(cluster)
-    if not known:
+    Raises `NotRestorable` if the backup doesn't cover that time or revision."""
+    all_periods = periods(cluster)
+    if not all_periods:
         raise backup.NotRestorable("the continuous backup has stored nothing yet")
-    catalog = backup.Catalog(known[-1].target, tuple(known), {})
+    catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
     return catalog.find(time=time.timestamp() if time else None, revision=revision)
 
 

@@ -1,4 +1,4 @@
-"""Converts gRPC messages to records. Pure functions, used by this package only."""
+"""Converts gRPC messages to the immutable records that pages use, such as `Key` and `Event`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""A cache of a cluster's users and roles, because etcd returns only one of them per call.
+"""Caches a cluster's directory: all of its users and roles.
 
-Results are cached until the auth revision changes (spec/auth.md §2). Each page request makes up to
-CALLS_MAX calls and shows how many users and roles are still unread."""
+etcd returns the details of only one user or role per call, so a large directory is slow to read.
+Each page request makes up to CALLS_MAX calls, and shows how many users and roles are still unread.
+The results are kept until the auth revision changes, which happens whenever a user or role changes
+(spec/auth.md §2)."""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from console.cluster_api import auth
 from console.cluster_api.reader import Reader
 from console.domain.users.directory import Directory, EtcdRole, EtcdUser
 
-Kind = TypeVar("Kind")
+UserOrRole = TypeVar("UserOrRole")
 
 CALLS_MAX = 200
 """The maximum number of etcd users and roles that are fetched for one page request."""
@@ -30,7 +32,8 @@ DIRECTORIES_MAX = 32
 
 @dataclass(slots=True)
 class _CachedDirectory:
-    """The known users and roles of one connection, at one revision."""
+    """The users and roles of one connection that have been read so far. `revision` is the result of
+    `auth.revision`. A value of None means that the user or role no longer exists."""
 
     revision: tuple[int | None, int]
     began_at: float
@@ -91,14 +94,20 @@ class DirectoryCache:
 
 
 def _is_stale(known: _CachedDirectory, now: float) -> bool:
-    """Whether the cached users and roles of a connection must be read again."""
+    """Whether the cached users and roles of a connection must be read again.
+
+    Without an auth revision, changes by other clients can't be detected. The cache then only serves
+    to continue an incomplete read, for at most KEPT_SECONDS."""
     auth_revision, _ = known.revision
     has_revision = auth_revision is not None
     return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
 
 
 def _fetch_missing(
-    known: dict[str, Kind], names: Iterable[str], calls_max: int, read: Callable[[str], Kind]
+    known: dict[str, UserOrRole],
+    names: Iterable[str],
+    calls_max: int,
+    read: Callable[[str], UserOrRole],
 ) -> int:
     """Fetch the users or roles in `names` that the cache `known` lacks, with at most `calls_max`
     calls of `read`. Return how many of the allowed calls remain."""

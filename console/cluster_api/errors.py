@@ -41,7 +41,7 @@ class Compacted(ClusterError):
 
 
 class Denied(ClusterError):
-    """The connection's etcd user lacks permission for the request, or it has no etcd user."""
+    """The connection has no etcd user, or its user lacks permission for the request."""
 
 
 class SignInRejected(ClusterError):
@@ -73,7 +73,7 @@ KINDS: dict[type[CallFailed], type[ClusterError]] = {
 
 @contextmanager
 def cluster_errors() -> Iterator[None]:
-    """Convert `CallFailed` to `ClusterError`."""
+    """If the block raises the client's `CallFailed`, raise the matching `ClusterError` instead."""
     try:
         yield
     except CallFailed as error:
@@ -81,6 +81,7 @@ def cluster_errors() -> Iterator[None]:
 
 
 def domain_error(error: CallFailed) -> ClusterError:
+    """Return the `ClusterError` that corresponds to an error of the client."""
     kind = KINDS.get(type(error), ClusterError)
     if kind is ClusterError and _is_too_large(error):
         kind = TooLarge

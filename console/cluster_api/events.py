@@ -1,4 +1,7 @@
-"""Reads past events, with limits on time, event count and bytes."""
+"""Reads the past changes of a key or a key range, for pages that show history.
+
+A range's changes are replayed: a watch starts at an old revision and ends at a given one. There can
+be very many, so the time, the number of events and their size are limited."""
 
 from __future__ import annotations
 
@@ -63,6 +66,8 @@ class Scan:
                     yield event
 
     def covered(self, events: tuple[Event, ...] = (), left_out: int = 0) -> History:
+        """Return a `History` that says which revisions the scan has read. `events` are the events
+        that the caller kept, and `left_out` is the number that it dropped."""
         replay = self._replay
         return History(
             events=events,
@@ -92,7 +97,9 @@ class Scan:
 def key_versions(
     client: Client, key: bytes, *, until: int, compacted: int, replay_from: int
 ) -> KeyVersions:
-    """Read a page of a key's changes. The arguments are those of `KeyHistory`."""
+    """Read one page of a key's changes, newest first, beginning at revision `until`. The page ends
+    after VERSIONS_MAX changes or about BYTES_MAX bytes. `compacted` is the cluster's compaction
+    revision, and `replay_from` is the oldest revision at which a watch may start."""
     history = KeyHistory(
         client,
         key,

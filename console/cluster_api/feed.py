@@ -1,7 +1,7 @@
 """Watches several key ranges and buffers their events until the watch page fetches them.
 
-To limit memory, only the newest events are kept, and dropped events are counted. Each range has its
-own thread, and a lock protects the buffer."""
+A `Feed` is the buffer, protected by a lock. Each of its `Part`s watches one range in a separate
+thread. To limit memory, only the newest events are kept, and dropped events are counted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ EVENT_BYTES = 500
 @dataclass(frozen=True, slots=True)
 class Connection:
     """The state of a watch: connecting, live, resuming or stopped. `revision` is the revision from
-    which the watch continues."""
+    which the watch continues. `why` is the error that interrupted or stopped the watch."""
 
     state: str
     revision: int
@@ -76,9 +76,12 @@ class CompactedGap:
 
 @dataclass(frozen=True, slots=True)
 class EventBatch:
-    """The watch events that were buffered since the last `Feed.take`, oldest first. The counts
-    include dropped events. `reached` has the next revision to read for each watched range.
-    `arrived_at` has the Unix time at which each revision of `events` arrived."""
+    """The watch events that were buffered since the last `Feed.take`, oldest first.
+
+    - `left_out` counts the events that were dropped because the buffer was full.
+    - `total` counts both the kept and the dropped events.
+    - `reached` has the next revision to read for each watched range.
+    - `arrived_at` has the Unix time at which each revision of `events` arrived."""
 
     events: tuple[Event, ...]
     left_out: EventCounts
@@ -102,8 +105,8 @@ class Feed:
         is_new: Callable[[bytes, int], bool] = lambda key, revision: True,
         kept_max: int,
     ) -> None:
-        """Create a feed that keeps an event if `wants(key)` and `is_new(key, revision)` are
-        true."""
+        """Create a feed that keeps an event if `wants(key)` and `is_new(key, revision)` are true.
+        At most `kept_max` events are buffered."""
         self.wants = wants
         self.is_new = is_new
         self._lock = threading.Lock()
@@ -129,6 +132,7 @@ class Feed:
 
     @property
     def waiting(self) -> int:
+        """The number of events since the last `take`, including dropped events."""
         with self._lock:
             return len(self._kept) + self._left_out.events
 
@@ -183,8 +187,7 @@ class Feed:
 
 
 class Part:
-    """The watch of one key range of a `Feed`. It has its own thread, and no other thread modifies
-    it."""
+    """The watch of one key range of a `Feed`. Only the part's own thread modifies the part."""
 
     def __init__(self, feed: Feed, keys: KeyRange, follow: ResumableWatch) -> None:
         self._feed = feed
@@ -228,8 +231,8 @@ def feed_of(
     """Create a live watch of disjoint key ranges, each with its own start revision.
 
     `reached` is a revision that the cluster is known to have reached. If the cluster reports a
-    lower revision, it has been restored, and the watch stops. `feed_options` are passed to
-    `Feed`."""
+    lower revision, it was restored from a backup, and the watch stops. `puts` and `deletes` select
+    the types of events. `feed_options` are passed to `Feed`."""
     feed = Feed(**feed_options)
     for keys, start in starts:
         request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=keys.range_end, prev_kv=True)

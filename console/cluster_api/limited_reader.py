@@ -1,9 +1,10 @@
 """A reader for an etcd user who may read only some key ranges.
 
-A server rejects a request if any part of its range isn't permitted. `LimitedReader` requests the
-permitted parts instead and merges the responses. Only views that list keys use it; the preview of a
-write must see its whole range or fail.
-"""
+A server rejects a request if any part of its range isn't permitted. `LimitedReader` requests only
+the permitted parts, and merges the responses.
+
+Use this reader only to list keys. The preview of a write must not use it, because the preview would
+then hide some of the affected keys."""
 
 from __future__ import annotations
 
@@ -34,7 +35,8 @@ PAGE_KEYS = 500
 
 
 def within_own_ranges(reader: Reader) -> Reader:
-    """Return a `LimitedReader` if the connection's user may read some keys, but not all."""
+    """Return a `LimitedReader` if the connection's user may read some keys, but not all. Otherwise,
+    return `reader`."""
     if not connection_user(reader.cluster):
         return reader
     try:
@@ -48,7 +50,7 @@ def within_own_ranges(reader: Reader) -> Reader:
 
 
 class LimitedReader(Reader):
-    """A reader that leaves out the keys outside `spans`."""
+    """A reader that leaves out the keys outside `spans`, the key ranges that the user may read."""
 
     def __init__(
         self, cluster: Cluster, spans: Sequence[Span], *, is_serializable: bool = False
@@ -80,9 +82,9 @@ class LimitedReader(Reader):
             return super()._range(key, **options)
         merged = rpc_pb2.RangeResponse()
         limit = options.get("limit", 0)
-        is_by_change = options.get("sort_by") == "mod"
+        sorts_by_mod_revision = options.get("sort_by") == "mod"
         for keys in self.parts(KeyRange(key, end)):
-            if limit and not is_by_change:
+            if limit and not sorts_by_mod_revision:
                 options["limit"] = limit - len(merged.kvs)
                 options["count_only"] = options.get("count_only") or not options["limit"]
             answer = super()._range(keys.start, keys.end, **options)
@@ -92,7 +94,7 @@ class LimitedReader(Reader):
                 merged.header.CopyFrom(answer.header)
             merged.kvs.extend(answer.kvs)
             merged.count += answer.count
-        if is_by_change:
+        if sorts_by_mod_revision:
             merged.kvs.sort(key=lambda kv: -kv.mod_revision)
             if limit:
                 del merged.kvs[limit:]

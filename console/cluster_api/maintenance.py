@@ -1,6 +1,7 @@
 """Sends maintenance requests to a cluster: defragment, compact, disarm an alarm, compare members.
 
-Before a request goes to one particular member, the member ID at its endpoint is verified."""
+A member's address may lead to a different member, for example behind a load balancer. So requests
+for one particular member check the ID of the member that responds."""
 
 from __future__ import annotations
 
@@ -44,8 +45,10 @@ def defragment(
     writer: Writer, member: Member, compacted: int, report: Callable[[float], None]
 ) -> Sizes | None:
     """Defragment one member's database and return its new sizes; None if they can't be read.
-    First wait until the member has finished the compaction at `compacted`, unless that is 0.
-    `report` is called with the fraction of the database that a Keydeck member has copied."""
+
+    If `compacted` isn't 0, first wait until the member has finished compacting at that revision.
+    `report` receives the progress, from 0 to 1; only Keydeck members provide it. Raises
+    `ClusterError` if a call fails or a different member responds."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
     if compacted:
@@ -57,8 +60,8 @@ def defragment(
         while not wait([call], PROGRESS_SECONDS).done:
             with suppress(OSError):
                 metrics = read_metrics(client.config, endpoint, STATUS_SECONDS, DEFRAGMENTED)
-                if share := metrics.total(DEFRAGMENTED):
-                    report(share)
+                if copied_fraction := metrics.total(DEFRAGMENTED):
+                    report(copied_fraction)
         call.result()
     try:
         return Sizes.of(verify_member(writer, endpoint, member))
@@ -73,7 +76,8 @@ def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberS
 
 
 def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc_pb2.StatusResponse:
-    """Like `verify_member`, but return the whole response. Raises `ClusterError`."""
+    """Return the Status response of `endpoint`. Raises `ClusterError` if the call fails or the
+    response isn't from `member`."""
     [answer] = fan_out(
         reader._client,
         [endpoint],
@@ -164,8 +168,9 @@ def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
     """Request HashKV from every member at the newest revision that any member has reported. Return
     the hashes and that revision.
 
-    A linearizable read waits until its member has caught up. A member whose revision is still lower
-    after that has different data, and is hashed at the lower revision."""
+    First, each member gets a linearizable read, which waits until the member has caught up. If its
+    revision is still lower afterwards, the member has different data. Such members are hashed at
+    the lowest of their revisions."""
     members = [row.member for row in health.rows]
     revision = health.revision
     reached = [member for member in members if member.reached_at]
@@ -178,16 +183,18 @@ def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
     found = hashes(reader, [member for member in members if member.id not in lower], revision)
     if lower:
         at = min(lower.values())
-        others = hashes(reader, [member for member in members if member.id in lower], at)
-        found += [replace(result, lower_revision=at) for result in others]
+        lower_hashes = hashes(reader, [member for member in members if member.id in lower], at)
+        found += [replace(result, lower_revision=at) for result in lower_hashes]
     return found, revision
 
 
 def read_on_members(
     reader: Reader, members: Sequence[Member], key: bytes
 ) -> tuple[list[Reading], int]:
-    """Read a key from each member. Returns the readings in the order of `members`, and the revision
-    at which they are compared."""
+    """Read a key from each member, to compare the members' data. Each member gets three reads:
+    linearizable, serializable, and at the newest revision that all responding members have.
+
+    Returns the results in the order of `members`, and that common revision."""
     reached = [member for member in members if member.reached_at]
     serializable = _read_from_each(
         reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True)

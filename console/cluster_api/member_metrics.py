@@ -1,4 +1,7 @@
-"""Reads the members' metrics for all pages, the diagnosis and the charts."""
+"""Reads and caches each member's /metrics, for the pages, the diagnosis and the charts.
+
+A reading is the result of one request. Counters and histograms are totals since the member's start,
+so current rates and latencies (the activity) come from the difference between two readings."""
 
 from __future__ import annotations
 
@@ -32,9 +35,10 @@ INTERVAL_SECONDS = 10.0
 INTERVALS_KEPT = 12
 READ_SECONDS_MAX = 3.0
 WAIT_SECONDS = 0.3
-"""How long a poll waits for new metrics. A slower reading is used by the next poll."""
+"""How long a poll of the cluster waits for metrics. If they arrive later, the next poll uses
+them."""
 ETCD_VERSION = "etcd_server_version"
-NAMES = (
+METRIC_NAMES = (
     CERTIFICATE_END,
     LAST_REPAIR,
     MEMORY_SHORTAGE,
@@ -57,6 +61,7 @@ class Reading:
     failure: str = ""
 
     def followed_by(self, metrics: Metrics, monotonic_seconds: float) -> Reading:
+        """Return the next reading: the new `metrics`, and the activity since this reading."""
         seconds = monotonic_seconds - self.monotonic_seconds
         activity = (
             activity_between(self.metrics, metrics, seconds) if self.metrics.samples else None
@@ -117,7 +122,7 @@ class MemberMetrics:
 def _fetch(url: str, config: ClientConfig) -> Metrics:
     if not url.startswith("http"):
         raise OSError("the console can't read metrics through a Unix socket")
-    metrics = read_metrics(config, Endpoint.parse(url), READ_SECONDS_MAX, *NAMES)
+    metrics = read_metrics(config, Endpoint.parse(url), READ_SECONDS_MAX, *METRIC_NAMES)
     if not metrics.total(ETCD_VERSION):
         raise OSError(f"the response doesn't have the metrics of a member: it lacks {ETCD_VERSION}")
     return metrics

@@ -31,7 +31,7 @@ def add(writer: Writer, peer_urls: Sequence[str], *, is_learner: bool) -> Member
 
 def remove(writer: Writer, member: Member, via: Member | None) -> None:
     """Remove `member` from the cluster. The request is sent to the member `via`, or to any member
-    if `via` is None. A member that removes itself may stop before it responds."""
+    if `via` is None. Prefer a member other than `member`, which may stop before it responds."""
     with writer.sending(endpoint=Endpoint.parse(via.reached_at) if via else None) as client:
         client.remove_member(member.id)
 

@@ -1,4 +1,6 @@
-"""Finds the roles and permissions of the etcd user with which the console accesses a cluster."""
+"""Finds the roles and permissions of the etcd user with which the console accesses a cluster.
+
+Pages use the result to offer only the keys and actions that the server would allow."""
 
 from __future__ import annotations
 
@@ -18,7 +20,8 @@ from kvserver.client.key_ranges import KeyRange
 @dataclass(frozen=True, slots=True)
 class OwnAccess:
     """The etcd user with which the console accesses a cluster, and that user's roles. `user` is
-    None if there is no such user. `refusal` is the error if the roles couldn't be read."""
+    None if there is no such user. `refusal` is the error if the roles couldn't be read.
+    `is_enabled` says whether the cluster has authentication enabled."""
 
     name: str
     is_enabled: bool

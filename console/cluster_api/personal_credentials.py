@@ -1,9 +1,11 @@
-"""Stores the etcd user and password that a person enters to sign in to a cluster.
+"""Stores each person's etcd user and password, for connections that ask people to sign in.
 
-Entered credentials are stored encrypted until the person's web session ends.
+The credentials are encrypted, and come from one of two sources:
 
-Credentials that the console generated for a new account are stored with that account. The console
-never updates those, because the etcd user may have been deleted and created for another person."""
+- The person entered them. They are kept until the web session ends.
+- The console generated them for a new account. They are kept in the account's grant (the row that
+  gives it access to the cluster). A new password is never copied there, because the etcd user may
+  have been deleted and created again for another person."""
 
 from __future__ import annotations
 
@@ -19,6 +21,7 @@ from console.models import Cluster, PersonalCredentials
 
 
 def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -> None:
+    """Store the credentials with which this session has signed in to the cluster."""
     _store(session, cluster, sealed(cluster, credentials))
 
 
@@ -55,9 +58,8 @@ def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
         with suppress(SecretLost):
             user, password, endpoints, trust = json.loads(decrypt(stored))
             # A password must not reach another server.
-            if set(cluster.endpoint_list) <= set(endpoints) and trust == _tls_trust_settings(
-                cluster
-            ):
+            has_no_new_endpoint = set(cluster.endpoint_list) <= set(endpoints)
+            if has_no_new_endpoint and trust == _tls_trust_settings(cluster):
                 return PersonalCredentials(user, password)
     return None
 
@@ -69,7 +71,8 @@ def _tls_trust_settings(cluster: Cluster) -> list[str]:
 
 
 def forget(session: Any, cluster: Cluster) -> None:
-    """Sign out. The empty row keeps `recall` from falling back to the account's credentials."""
+    """Sign the session out of the cluster. Empty credentials are stored, so that `recall` doesn't
+    fall back to the account's credentials."""
     _store(session, cluster, "")
 
 
@@ -83,8 +86,8 @@ def detach(cluster: Cluster, user: str) -> None:
 
 
 def with_stored_user(cluster: Cluster) -> Cluster:
-    """Return the connection as background tasks use it: with its stored etcd user, even if people
-    sign in with their own."""
+    """Return the connection for a background task. The result uses the etcd user that is stored in
+    the connection, even if people must sign in with personal credentials."""
     if not cluster.asks_sign_in:
         return cluster
     unattended = copy(cluster)

@@ -35,6 +35,8 @@ HINTS = (
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
+    """The test result of one endpoint. `hint` tells the user how to fix a failure."""
+
     endpoint: str
     is_good: bool
     description: str
@@ -84,8 +86,8 @@ def probe(cluster: Cluster) -> Probe:
         )
         results = tuple(_result(client, answer, cluster.etcd_cluster_id) for answer in answers)
         reading, members = _read(client, answers)
-        others = _other_endpoints(client, results) if members > len(results) else []
-        return Probe(results, reading, cluster.user_name, members, others)
+        untested_endpoints = _other_endpoints(client, results) if members > len(results) else []
+        return Probe(results, reading, cluster.user_name, members, untested_endpoints)
 
 
 def _other_endpoints(client: Client, results: Sequence[ProbeResult]) -> list[str]:

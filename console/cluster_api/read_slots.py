@@ -1,8 +1,9 @@
-"""Limits how many views have large values in memory at the same time.
+"""Limits how many Django views have large values in memory at the same time.
 
-The size of a response is known only after it has arrived, and one page can need over 100 MiB. So a
-view takes a slot before it reads several values. If the values are large, the view keeps the slot
-until it returns. Jobs and exports have a limited number of threads, and use no slots."""
+One page can need over 100 MiB, and the size of a response is known only after it has arrived. So
+before a view reads several values, it takes one of SLOTS slots, as with a semaphore. If the values
+are large, the view keeps the slot until it returns. Jobs and exports need no slots, because the
+number of their threads is limited."""
 
 from __future__ import annotations
 
@@ -20,6 +21,7 @@ SMALL_BYTES = 256 * 1024
 """The largest response that a view may keep without a slot."""
 
 GARBAGE_BYTES_MAX = 2 * 2**20
+"""If a view has read more bytes than this, garbage is collected before its slot is released."""
 
 _taken: queue.Queue[None] = queue.Queue(SLOTS)
 
@@ -33,6 +35,8 @@ class _ReadSlot(threading.local):
 
     @contextmanager
     def view_scope(self) -> Iterator[None]:
+        """Mark the block as a view, and release its slot at the end. Outside of such a block,
+        `take` does nothing."""
         was_in_view = self._is_in_view
         self._is_in_view = True
         try:

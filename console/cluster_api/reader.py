@@ -1,4 +1,8 @@
-"""Read-only access to a cluster."""
+"""Read-only access to a cluster's keys, history, leases and health.
+
+Views call a `Reader` instead of the etcd client. It adds timeouts and converts responses to
+records. Before a large read, it waits for a read slot: only a few views at a time may hold large
+responses in memory (read_slots.py)."""
 
 from __future__ import annotations
 
@@ -56,7 +60,8 @@ class Reader:
         (spec/kv.md R12)."""
 
     def reading(self, *, is_serializable: bool) -> Reader:
-        """Return a reader of the same cluster that uses serializable or else linearizable reads."""
+        """Return a reader of the same cluster, with serializable reads if `is_serializable`, and
+        with linearizable reads otherwise."""
         return Reader(self.cluster, is_serializable=is_serializable)
 
     @property
@@ -109,7 +114,7 @@ class Reader:
         self, keys: KeyRange, limit: int, revision: int = 0, *, has_values: bool = False
     ) -> Part:
         """Read the first keys of a range: at most `limit`, or fewer if they don't fit in one
-        message."""
+        message. Raises `TooLarge` if not even one key fits."""
         while True:
             try:
                 return self._part(keys, limit, revision, has_values=has_values)
@@ -264,6 +269,8 @@ class Reader:
         return newest, self.compacted(keys, newest)
 
     def compacted(self, keys: KeyRange, newest: int) -> int:
+        """Return the cluster's compact revision. `newest` is its newest revision, and `keys` is a
+        range that the etcd user may read."""
         return self._read(lambda client: compact_revision(client, keys.start, newest, READ_SECONDS))
 
     def feed(
@@ -287,21 +294,22 @@ class Reader:
         if it has just expired or if the user lacks permission to read its keys."""
         ids = sorted(lease.ID for lease in self._read(Client.list_leases).leases)
         found: list[LeaseTime] = []
-        unseen = 0
-        why = ""
+        denied_count = 0
+        denial_message = ""
         for lease in ids[skip : skip + limit]:
             try:
                 lease_time = self.lease_time(lease, has_keys=True)
             except Denied as error:
-                unseen += 1
-                why = error.message
+                denied_count += 1
+                denial_message = error.message
                 continue
             if not lease_time.is_gone:
                 found.append(lease_time)
-        return LeaseList(tuple(found), len(ids), unseen, why)
+        return LeaseList(tuple(found), len(ids), denied_count, denial_message)
 
     def locks(self, prefix: bytes) -> list[HeldLock]:
-        """List the locks and elections under a prefix. Raises `TooManyLeases` or `ClusterError`."""
+        """List the locks and elections under a prefix. Raises `TooManyLeases` if there are too many
+        leases to search, and `ClusterError` if a call fails."""
         if prefix:
             self.take_read_slot(prefix)  # all values under it are read
         return self._read(lambda client: find_locks(client, prefix, READ_SECONDS))
@@ -340,7 +348,8 @@ class Reader:
         return self._read_values(key, lambda client: client.range(key, end, **options))
 
     def take_read_slot(self, key: bytes) -> None:
-        """Wait for a slot for a large read that begins at `key`. Raises `ClusterError`."""
+        """Wait for a slot for a large read that begins at `key`. Raises `ClusterError` if no slot
+        becomes free in time, or if the cluster turns out to be unavailable."""
         if read_slot.is_contended:
             # Try a small read first, so that views of an unavailable cluster fail without a slot.
             with suppress(Denied):
@@ -352,17 +361,18 @@ class Reader:
 
         Read slots limit how many views hold large responses at once. In a view, this method waits
         for a slot, and releases it again if the response is small."""
-        was_missing = read_slot.is_missing
+        had_no_slot = read_slot.is_missing
         self.take_read_slot(key)
         answer = self._read(call)
         size_bytes = answer.ByteSize()
         read_slot.count(size_bytes)
-        if was_missing and size_bytes <= SMALL_BYTES:
+        if had_no_slot and size_bytes <= SMALL_BYTES:
             read_slot.release()
         return answer
 
     def _read(self, call: Callable[[Client], T]) -> T:
-        """Make a call that changes nothing. It may be repeated, and raises `ClusterError`."""
+        """Run `call` with the cluster's client. The call must change nothing, because the client
+        may retry it. Raises `ClusterError` if it fails."""
         client = self._client.with_options(timeout_seconds=READ_SECONDS)
         with cluster_errors():
             return call(client)

@@ -45,7 +45,8 @@ class SnapshotStream(SnapshotDownload):
 
 @dataclass(frozen=True, slots=True)
 class BackupEntry:
-    """One record of a snapshot file: a version of a key, or its deletion (`kv` is None)."""
+    """One record of a snapshot file: a version of a key, or its deletion (`kv` is None).
+    `revision_key` is the record's key in the file's database, which `key_at` accepts."""
 
     revision_key: bytes
     key: bytes
@@ -54,8 +55,8 @@ class BackupEntry:
 
 
 def read(path: str) -> Iterator[list[BackupEntry]]:
-    """Yield the records of a snapshot file in pages, oldest first. Raises BackupError and
-    OSError."""
+    """Yield the records of a snapshot file in pages, oldest first. Raises `BackupError` if the file
+    isn't a valid snapshot, and `OSError` if it can't be read."""
     for page in backup_records(path):
         yield [_entry_of(record) for record in page]
 

@@ -1,4 +1,7 @@
-"""Reads the timeline of a range backwards, with limits on time and memory."""
+"""Reads the timeline of a key range: its changes, newest first, with one entry per revision.
+
+A watch can only replay history forwards. So the history is divided into windows (ranges of
+revisions), and the newest window is replayed first. Time and memory are limited."""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from kvserver.client.key_ranges import KeyRange
 
 KEYS_PER_READ = 50
 SEARCH_SECONDS = 2.0
-"""The time limit for starting to read another window. The caller's time doesn't count."""
+"""After this time, no further window is read. Time that the caller spends between two windows
+doesn't count."""
 
 
 def windows(
@@ -33,7 +37,8 @@ def windows(
     """Yield the changes in windows, which are ranges of revisions, from `last` back to `first`.
 
     The search ends early after SEARCH_SECONDS. It includes only the keys that `shows` accepts.
-    `size` is the `next_size` of an earlier search, or 0. Raises `ClusterError`."""
+    `size` is the number of revisions in the first window: the `next_size` of an earlier search,
+    or 0 for the default. Raises `ClusterError` if a read fails."""
     deadline = time.monotonic() + SEARCH_SECONDS
 
     def replay(start: int, until: int) -> Iterator[Event]:
@@ -68,10 +73,12 @@ def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[Time
 
 
 def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[TimelineEntry]:
-    """Yield the entries, adding the previous version where their rows need it.
+    """Yield the entries, with the key's previous version added to the events that need it for
+    display.
 
-    Windows are replayed without previous versions, because etcd can take minutes to send them.
-    Most previous versions are found in older entries. The others are read when they are needed."""
+    Windows are replayed without previous versions, because etcd can take minutes to send them. Most
+    previous versions are found in older entries. Missing versions are read from the cluster as the
+    iteration reaches them."""
     previous = _previous_versions(entries)
     missing = [
         event

@@ -1,4 +1,5 @@
-"""Iterates over the whole keyspace in order, at one revision, with an adaptive page size."""
+"""Reads all keys of a cluster in order, page by page, at one revision. The number of keys per page
+is adjusted to the size of the values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Write access to a cluster."""
+"""Writes keys and leases to a cluster, and records the outcome of each write.
+
+A user must not overwrite a change that they haven't seen. So keys are written in transactions with
+guards: comparisons such as "the key's mod_revision is still 42"."""
 
 from __future__ import annotations
 
@@ -36,10 +39,10 @@ class Sent:
 
 
 class Writer(Reader):
-    """A reader that may also write. Every write of a key is one guarded txn.
+    """A reader that may also write. A failed request raises `ClusterError`.
 
-    It belongs to one request or job. `sent` lists its writes, so that the audit log and error pages
-    can tell what was changed.
+    A writer belongs to one request or job. `sent` lists its writes, so that the audit log and error
+    pages can tell what was changed.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -78,6 +81,9 @@ class Writer(Reader):
         return self._guarded(key, base_mod_revision, Delete(key))
 
     def txn(self, txn: Txn) -> TxnResult:
+        """Execute a transaction. If a full database rejects a transaction that only deletes keys,
+        the keys are deleted with separate calls. Raises `OutcomeUnknown` if the write may have been
+        applied, and another `ClusterError` for other failures."""
         try:
             with self.sending() as client:
                 answer = client.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
