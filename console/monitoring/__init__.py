@@ -1,7 +1,8 @@
-"""Polls clusters, records their health over time, and reads those records.
+"""Polls clusters, records their health over time, and sends alerts.
 
-All pages share one poll and diagnosis per second (`sampler.py`); `/metrics` is read every ten
-seconds. A member that doesn't respond delays one page once. After that, pages show its last known
-values with their age. A poll older than a minute counts as unknown, and a check that can't reach
-the cluster resolves no alerts.
-"""
+A poll requests the status of all members and diagnoses the cluster. All pages share one poll per
+second (`sampler.py`). A sample is one member's values from a poll, stored in the console's database
+every ten seconds (`recorder.py`).
+
+While a member doesn't respond, pages show its last known values and their age. If the last poll is
+older than a minute, the cluster's health counts as unknown."""

@@ -1,4 +1,10 @@
-"""Raises and resolves alerts.
+"""Raises and resolves alerts about clusters, their backups and the console itself.
+
+Clusters are checked every CHECK_SECONDS. An alert goes through three states:
+
+1. Pending: a check has found a problem. No message is sent yet.
+2. Firing: enough checks have found the problem (`Problem.checks_min`).
+3. Resolved: CHECKS_MIN checks in a row haven't found the problem.
 
 All state is in the database, so a restart neither repeats nor loses an alert."""
 
@@ -82,8 +88,8 @@ def console_verdict(cluster: Cluster) -> Verdict | None:
     # Stalls are read from the heartbeats, because the task that stores alerts may have stalled too.
     problems: list[Problem | Alert] = [*stall_problems(stalled_tasks()), *backups]
     if cluster.asks_sign_in and cluster.is_monitored:
-        # Check the stored user's poll, because a page polls with the person's own etcd user and
-        # wouldn't notice that the stored user is rejected.
+        # Monitoring uses the etcd user that is stored in the connection. Pages poll with personal
+        # credentials, so their polls wouldn't show that the stored user is rejected.
         poll = sampler.latest(with_stored_user(cluster))
         if poll and poll.health.has_finding("credentials-rejected"):
             problems.append(STORED_USER_REJECTED)
@@ -174,6 +180,7 @@ def _members(problem: Problem) -> list[str]:
 
 
 def _record(cluster: Cluster | None, problem: Problem) -> None:
+    """Create or update the alert for `problem`. Fire it if enough checks have found the problem."""
     current = {
         "cluster_name": cluster.name if cluster else "",
         "severity": problem.severity,

@@ -1,12 +1,13 @@
 """Determines when a revision was written, and by whom.
 
-Keydeck's members record the time, user and address of each revision. For etcd, the samples give the
-time to about ten seconds, and the author is unknown.
+There are three sources. Each overrides the sources before it:
 
-The console also records the revisions that its accounts create. A restored or replaced cluster uses
-the same numbers again, so such a record counts only if the cluster ID, the time and the content of
-the change all match.
-"""
+1. The console's health samples contain the cluster's revision every ten seconds. They give an
+   approximate time, but no author.
+2. Keydeck's members record the time, etcd user and client address of each revision. etcd's don't.
+3. The console records which account wrote a revision through its pages (`Authorship`). A restored
+   or replaced cluster reuses revision numbers, so such a record counts only if the cluster ID, the
+   time and the content of the change all match."""
 
 from __future__ import annotations
 
@@ -133,6 +134,8 @@ def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int
 def _verified_records(
     cluster: Cluster, shown: dict[int, Key | Event | int], times: dict[int, Change]
 ) -> Iterator[Authorship]:
+    """Yield the console's records that match a change in `shown` in cluster ID, time and content.
+    Both dictionaries are indexed by revision."""
     store_id = ""
     for record in Authorship.objects.filter(cluster=cluster, revision__in=shown).order_by("pk"):
         item = shown[record.revision]

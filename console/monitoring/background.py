@@ -1,9 +1,11 @@
-"""Background work that only one of several console processes may do.
+"""Makes sure that only one of several console processes runs background tasks, such as alert
+checks.
 
-The process that holds a lease in the database runs the tasks that `exclusive` creates. Each task
-records a heartbeat after every successful run, so every process can tell when one has stalled.
-The processes' clocks must agree to within a few seconds.
-"""
+The processes compete for a lease, which is a row in the console's database. A task that is created
+with `exclusive` runs only in the lease's holder. After each successful run, the task stores the
+time of its next run (its heartbeat), so every process can detect a stalled task.
+
+The processes' clocks must agree to within a few seconds."""
 
 from __future__ import annotations
 
@@ -115,7 +117,8 @@ def stalled_tasks() -> list[str]:
 
 
 def holder_with_other_key() -> str | None:
-    """Return the lease's holder if it signs sessions with another key than this process."""
+    """Return the name of the process that holds the lease, if its SECRET_KEY differs from this
+    process's key. Otherwise, return None."""
     holders = BackgroundLease.objects.filter(_is_current()).exclude(key_digest=_key_digest())
     return holders.values_list("process", flat=True).first()
 

@@ -1,4 +1,8 @@
-"""The state of a connection's continuous backup, as any process of the console can read it."""
+"""Reports which times a connection's continuous backup can restore, and whether it lags or fails.
+
+The state is read from the backup's files and the console's database, so it is also available in
+processes that don't run the backup. A period is a range of times and revisions that the backup has
+recorded. A gap is a range of times that can't be restored."""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from kvserver.errors import BackupError
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class TimeSpan:
     """A recorded period, or a gap if `period` is None."""
 
     start: datetime
@@ -27,7 +31,7 @@ class Span:
 @dataclass(frozen=True)
 class BackupState:
     setting: ContinuousBackup
-    spans: list[Span]
+    spans: list[TimeSpan]
     """The periods and gaps, newest first."""
     error: str
 
@@ -75,8 +79,8 @@ def backup_state(cluster: Cluster) -> BackupState:
 
 
 def _ambiguous_timeline_error(periods: list[Period]) -> str:
-    """Return an error text if the backup has several timelines that a restore could use, else
-    ""."""
+    """Return an error text if a restore would have to choose between several timelines (different
+    histories of the cluster). Otherwise, return ""."""
     if not periods:
         return ""
     target = periods[-1].target
@@ -89,13 +93,13 @@ def _ambiguous_timeline_error(periods: list[Period]) -> str:
     )
 
 
-def _spans(periods: list[Period]) -> list[Span]:
-    spans: list[Span] = []
+def _spans(periods: list[Period]) -> list[TimeSpan]:
+    spans: list[TimeSpan] = []
     for period in periods:
         edges = [period.start, *(edge for gap in period.gaps for edge in gap), period.end]
         times = [datetime.fromtimestamp(edge, UTC) for edge in edges]
         for start, end in zip(times[::2], times[1::2], strict=True):
             if spans and spans[-1].end < start:
-                spans.append(Span(spans[-1].end, start))
-            spans.append(Span(start, end, period))
+                spans.append(TimeSpan(spans[-1].end, start))
+            spans.append(TimeSpan(start, end, period))
     return spans[::-1]

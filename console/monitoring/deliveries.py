@@ -1,9 +1,10 @@
-"""Queues a message for each alert and recipient, and sends it until it is accepted.
+"""Queues a message (a `Delivery` row) for each alert and recipient, and retries it until the
+recipient accepts it.
 
 Every console process does this, so a stalled process can't hold back alerts. A unique constraint
-prevents duplicate messages, and each attempt is claimed with an UPDATE that only one process wins.
-A message is repeated only if its outcome is unknown, such as after a timeout or a crash.
-"""
+prevents duplicate rows, and each attempt is claimed with an UPDATE that only one process wins. A
+recipient can get a message twice only if an attempt's outcome is unknown, such as after a timeout
+or a crash."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ ATTEMPT_TIMEOUT = timedelta(seconds=60)
 RETRY_PERIOD = timedelta(hours=24)
 """How long messages are retried after their alert was resolved."""
 REPEAT_INTERVAL = timedelta(minutes=1)
-"""The minimum time between two equal messages about an alert that flaps."""
+"""The minimum time between two equal messages about an alert that changes back and forth."""
 
 Event = Delivery.Event
 State = Delivery.State
@@ -59,7 +60,8 @@ def alert_deliveries() -> Ticker:
 
 
 def queue_messages() -> None:
-    """Create the missing messages, and hold or release those of silenced alerts."""
+    """Create the missing messages. Hold back messages while their alert is silenced, and release
+    them when the silence ends."""
     recipients = list(NotificationTarget.objects.all())
     silences = Silence.active()
     for alert in Alert.objects.firing():
@@ -79,12 +81,12 @@ def queue_messages() -> None:
 
 def _queue_resolutions() -> None:
     """Create a "resolved" message for each "firing" message whose alert has ended."""
-    unanswered = (
+    lacking_resolution = (
         Delivery.objects.filter(event=Event.FIRING, alert__resolved_at__gt=now() - RETRY_PERIOD)
         .exclude(state=State.SILENCED, attempts=0)
         .exclude(Exists(_same_alert_and_recipient().filter(event=Event.RESOLVED)))
     )
-    for delivery in unanswered:
+    for delivery in lacking_resolution:
         if delivery.alert and delivery.recipient:
             _queue(delivery.alert, delivery.recipient, Event.RESOLVED, State.PENDING)
 

@@ -1,4 +1,5 @@
-"""Reads past revisions and database sizes from the console's samples."""
+"""Reads past revisions and database sizes, to suggest a compaction and to forecast growth. The
+values come from the health samples that the console stores every ten seconds."""
 
 from __future__ import annotations
 
@@ -15,8 +16,8 @@ FORECAST_DAYS = 7
 
 
 def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
-    """Suggest revisions to compact at, as (label, revision) pairs. Each one keeps the history of
-    one of the periods in KEPT_HOURS."""
+    """Suggest a revision to compact at for each duration in KEPT_HOURS. For example, ("the last 24
+    h", 1500) means that compacting at 1500 keeps the history of the last 24 hours."""
     sampled = sampled_revisions(cluster)
     suggestions = []
     for hours in KEPT_HOURS:

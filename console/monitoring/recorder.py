@@ -1,9 +1,10 @@
 """Records the health of all clusters in the console's database, for its charts.
 
-There is one row per member every ten seconds. After a day they are reduced to one in five minutes,
-which is kept for ninety days. Connections where people sign in with their own etcd user are sampled
-with the stored user, if there is one. Runs in a thread of the process that serves.
-"""
+A background thread stores one sample (a `Sample` row) per member every ten seconds. After a day,
+the samples are thinned to one per five minutes, and these are kept for ninety days.
+
+If people sign in to a cluster with personal etcd users, the cluster is sampled only if its
+connection also has a stored etcd user."""
 
 from __future__ import annotations
 
@@ -88,7 +89,8 @@ def _read_health(cluster: Cluster) -> Health | None:
 
 
 def record(cluster: Cluster, health: Health, second: int) -> None:
-    """Store a sample of each member, and the leader change if there is one."""
+    """Store a sample of each member, and the leader change if there is one. `second` is the Unix
+    time of the samples."""
     Sample.objects.bulk_create(_rows(cluster, health, second), ignore_conflicts=True)
     if health.leader is None:
         return  # a change is recorded once a leader is known

@@ -1,4 +1,7 @@
-"""Warns that a cluster's revision has gone back, which a single poll can't detect."""
+"""Warns if a cluster's revision has decreased, which means that changes were lost.
+
+This happens after a restore, or after a start with an old data directory. A single status poll
+can't show a decrease, so each poll is compared with the earlier polls."""
 
 from __future__ import annotations
 

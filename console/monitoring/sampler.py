@@ -1,4 +1,8 @@
-"""Polls the status of a cluster's members, and shares the result among all open pages."""
+"""Polls the status of a cluster's members, and shares the result among all open pages.
+
+A poll requests every member's status and diagnoses the cluster, which results in findings such as
+"a member is unreachable". This module adds the findings that need earlier polls or the connection's
+settings, such as a revision that has decreased."""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ poll."""
 POLL_AGE_MAX = timedelta(seconds=60)
 """The age after which a poll no longer says anything about a cluster's health."""
 LEADER_SECONDS = 0.8
+"""How long a request waits for the poll that shows whether the cluster has a leader."""
 ENDPOINTS_DOWN = Finding(
     "endpoints-down",
     Severity.DANGER,
@@ -53,8 +58,11 @@ class Poll:
     def servers(self, member: Member | None = None) -> list[Server]:
         """Return the server programs (Keydeck or etcd) that `member` may be running.
 
-        This is the program that it ran when it last responded. If that is unknown, return the
-        programs of the other members. If they are unknown too, return both programs."""
+        The result is the first of these that is known:
+
+        1. The program that `member` ran when it last responded.
+        2. The programs of the other members.
+        3. Both programs."""
         seen = [*self.last_status.values(), *(row.member for row in self.health.rows)]
         known: dict[int, Server] = {}
         for other in seen:
@@ -96,22 +104,24 @@ class Sampler:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._slots: dict[tuple[int, int], _PollState] = {}
+        self._poll_states: dict[tuple[int, int], _PollState] = {}
 
     def poll(self, cluster: Cluster) -> Poll:
         """Poll the cluster's members, or return the cached poll if it is at most a second old."""
         with self._lock:
             # With personal credentials, each user has separate results.
             cache_key = (cluster.pk, hash(cluster.credentials))
-            slot = self._slots.get(cache_key)
-            if slot is None or slot.settings_changed_at != cluster.changed_at:
-                slot = self._slots[cache_key] = _PollState(settings_changed_at=cluster.changed_at)
-        with slot.lock:
+            state = self._poll_states.get(cache_key)
+            if state is None or state.settings_changed_at != cluster.changed_at:
+                state = self._poll_states[cache_key] = _PollState(
+                    settings_changed_at=cluster.changed_at
+                )
+        with state.lock:
             now = time.monotonic()
-            if slot.poll is None or now - slot.taken_at > SHARED_SECONDS:
-                slot.poll = self._take(cluster, slot)
-                slot.taken_at = time.monotonic()
-            return slot.poll
+            if state.poll is None or now - state.taken_at > SHARED_SECONDS:
+                state.poll = self._take(cluster, state)
+                state.taken_at = time.monotonic()
+            return state.poll
 
     def within(self, cluster: Cluster, seconds: float) -> Poll | None:
         """Poll the cluster's members, or return None if that takes longer than `seconds`. The poll
@@ -134,8 +144,8 @@ class Sampler:
     def latest(self, cluster: Cluster) -> Poll | None:
         """Return the cached poll without contacting the members, or None if there is no recent
         poll."""
-        slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
-        last = slot.poll if slot and slot.settings_changed_at == cluster.changed_at else None
+        state = self._poll_states.get((cluster.pk, hash(cluster.credentials)))
+        last = state.poll if state and state.settings_changed_at == cluster.changed_at else None
         return last if last and datetime.now(UTC) - last.taken_at < POLL_AGE_MAX else None
 
     def check_leader(self, cluster: Cluster) -> None:
@@ -158,41 +168,41 @@ class Sampler:
     def forget(self, cluster: Cluster) -> None:
         """Discard the cached result, for example after a membership change."""
         with self._lock:
-            slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
-        if slot:
-            with slot.lock:
-                slot.poll = None
+            state = self._poll_states.get((cluster.pk, hash(cluster.credentials)))
+        if state:
+            with state.lock:
+                state.poll = None
 
-    def _take(self, cluster: Cluster, slot: _PollState) -> Poll:
+    def _take(self, cluster: Cluster, state: _PollState) -> Poll:
         health = Reader(cluster).health()
         members = [row.member for row in health.rows]
         now = time.monotonic()
-        slot.remember(members, now)
+        state.remember(members, now)
         seen = {
-            member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
+            member.id: now - state.seen_at[member.id] if member.id in state.seen_at else None
             for member in members
         }
         unreachable = [row.member for row in health.rows if row.state is State.UNREACHABLE]
         is_tunnel = bool(unreachable) and not any(
-            member.id in slot.seen_at or set(member.endpoints) & set(cluster.endpoint_list)
+            member.id in state.seen_at or set(member.endpoints) & set(cluster.endpoint_list)
             for member in unreachable
         )
         if is_tunnel:
             health = _through_tunnel(health)
-        elif unreachable and all(member.id in slot.seen_at for member in unreachable):
+        elif unreachable and all(member.id in state.seen_at for member in unreachable):
             health = _stopped_responding(health, unreachable)
         reached = [member.reached_at for member in members if member.status]
         responding = set(reached).union(*(member.also_reached_at for member in members))
         used = responding & set(map(check_endpoint, cluster.endpoint_list))
         if reached and not used:
             health = _with_finding(health, ENDPOINTS_DOWN)
-        if dropped := slot.revision_drop.check(health, now):
+        if dropped := state.revision_drop.check(health, now):
             health = _with_finding(health, dropped)
-        slot.divergence = _divergence(cluster, health, slot.divergence)
-        if slot.divergence:
-            health = _with_finding(health, slot.divergence)
+        state.divergence = _divergence(cluster, health, state.divergence)
+        if state.divergence:
+            health = _with_finding(health, state.divergence)
         to_add = _endpoints_to_add(members, used)
-        return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
+        return Poll(health, seen, dict(state.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
 
 
 def _endpoints_to_add(members: Sequence[Member], used: set[str]) -> list[str]:
@@ -221,8 +231,8 @@ def _with_finding(health: Health, finding: Finding) -> Health:
 
 
 def _stopped_responding(health: Health, members: Sequence[Member]) -> Health:
-    """Reword the finding about unreachable members that have responded before. The peer
-    connections of a frozen member stay open for a while, so they don't prove that it works."""
+    """Reword the finding about unreachable `members` to "stopped responding", because they have
+    responded before. Such a member may be frozen even if its peers are still connected to it."""
     names = ", ".join(member.label for member in members)
     findings = []
     for finding in health.findings:

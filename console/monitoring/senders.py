@@ -1,8 +1,11 @@
-"""Sends one message: as JSON to an http(s) URL, or to a service of the library apprise.
+"""Sends one alert message to a recipient's address.
 
-An address is a secret, so errors never contain it. They don't contain the response either, and
-redirects aren't followed, so a recipient can't be used to read from the console's network.
-"""
+The address is either a webhook URL, which gets JSON, or a URL such as slack://…, which the library
+apprise handles. There are two security rules:
+
+- An address contains secrets, so errors never show it.
+- A user must not be able to read from the console's network by entering an internal URL. So errors
+  never show the response's body, and redirects aren't followed."""
 
 from __future__ import annotations
 
@@ -41,7 +44,8 @@ class SendError(Exception):
 
 
 def describe(address: str) -> str:
-    """Validate an address and return a description without secrets. Raises `SendError`."""
+    """Validate an address and return the name of its service, such as "Slack" or "Webhook". Raises
+    `SendError` if the address is invalid or not allowed."""
     # Backslashes are rejected, because URL parsers disagree on whether they end the host name.
     if len(address) > ADDRESS_CHARS_MAX or not address.isprintable() or "\\" in address:
         raise SendError(INVALID)
@@ -56,7 +60,7 @@ def describe(address: str) -> str:
 
 
 def send(address: str, payload: dict[str, Any]) -> None:
-    """Send a message, or raise `SendError` after `TIMEOUT_SECONDS` at the latest."""
+    """Send a message. Raises `SendError` if that fails or takes longer than TIMEOUT_SECONDS."""
     result: Future[None] = Future()
 
     def run() -> None:
@@ -158,7 +162,9 @@ def _notify(service: Any, payload: dict[str, Any]) -> None:
     body = f"{payload['description']}\n{payload['url']}"
     with Apprise(service).notify(body, title, kind) as result:
         if not result:
-            status = re.search(r"error=(\d{3})\b", " ".join(log.message for log in result.logs()))
+            status = re.search(
+                r"error=(?P<code>\d{3})\b", " ".join(log.message for log in result.logs())
+            )
             if status:
-                raise SendError(f"HTTP {status[1]}")
+                raise SendError(f"HTTP {status['code']}")
             raise SendError("The service is unreachable or rejected the message")

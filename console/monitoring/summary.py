@@ -1,4 +1,7 @@
-"""Builds the summary of each cluster that the cluster list page shows."""
+"""Builds the summary of each cluster that the cluster list page shows.
+
+A summary has a verdict (the cluster's most serious problem, if any), the time of the last backup,
+and a small chart of the write rate. Each point of the chart covers a time slot of SLOT_SECONDS."""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ SIGN_IN = Verdict(
 @dataclass(frozen=True, slots=True)
 class Writes:
     """A cluster's write rate in revisions per second: the current rate and a chart of the last
-    hour."""
+    hour. `line` and `area` are the chart's SVG paths."""
 
     rate: float | None
     line: str
@@ -59,6 +62,7 @@ class Summary:
 
     @property
     def largest(self) -> MemberStatus | None:
+        """The status of the member with the largest database."""
         rows = self.health.rows if self.health else ()
         known = [row.member.status for row in rows if row.member.status]
         return max(known, key=lambda status: status.db_size_bytes, default=None)

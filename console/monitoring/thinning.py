@@ -1,5 +1,8 @@
-"""Downsamples old health samples to one row per member and five minutes, keeping the worst
-values."""
+"""Downsamples (thins) old health samples, to limit the size of the console's database.
+
+Fine samples are recorded every ten seconds. After a day, a member's fine samples in each
+five-minute slot are replaced by one coarse sample. It has their highest values, so that charts
+still show peaks."""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ COARSE_SECONDS = 300
 FINE_KEPT_SECONDS = 24 * 3600
 COARSE_KEPT_SECONDS = 90 * 24 * 3600
 SLOTS_PER_TRANSACTION = 200
-"""How many five-minute periods are downsampled per transaction, to keep locks short."""
+"""How many five-minute slots are downsampled per transaction, to keep locks short."""
 MAXIMA = (
     *("name", "db_size_bytes", "db_in_use_bytes", "db_quota_bytes", "revision", "applied_lag"),
     *("round_trip_ms", "fsync_ms", "commit_ms", "apply_ms", "peer_ms", "read_ms", "write_ms"),

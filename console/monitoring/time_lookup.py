@@ -1,11 +1,13 @@
-"""Converts times to revisions and back.
+"""Converts times to revisions and back, so that users can enter and see times in the history.
 
-Keydeck's members record the time of each revision. Without such records, samples are used.
-Each sample of the console contains the revision that the cluster had reached
-(monitoring/recorder.py). Between two samples nothing is known, so results are intervals.
-Samples without a leader are ignored: the members that the console can't reach may have been ahead.
-A restored cluster gives old revisions to new changes, so all samples before a restore are ignored.
-"""
+Keydeck's members record the time of each revision. Without such records, as with etcd, the console
+uses its health samples, which contain the cluster's revision every ten seconds (recorder.py).
+Nothing is known between two samples, so the results are intervals.
+
+Two kinds of samples are ignored:
+
+- Samples without a leader, because unreachable members may have had a higher revision.
+- Samples from before a restore, because a restored cluster reuses revision numbers."""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ class SampledRevisions:
         self._lock = threading.Lock()
         self._revisions = array("q")
         self._reached_by = array("q")
-        """For each revision, the end of the first sample that has it."""
+        """For each revision, a Unix time by which the cluster had certainly reached it."""
         self._current_until = array("q")
         """For each revision, the last time at which it was certainly the newest."""
         self._members: set[str] = set()
@@ -131,6 +133,7 @@ _sampled: dict[int, tuple[datetime, SampledRevisions]] = {}
 
 
 def sampled_revisions(cluster: Cluster) -> SampledRevisions:
+    """Return the cluster's cache of sampled revisions, updated with the newest samples."""
     changed_at, sampled = _sampled.get(cluster.pk, (None, None))
     if sampled is None or changed_at != cluster.changed_at:
         sampled = SampledRevisions()
@@ -200,7 +203,8 @@ def revision_at_time(
     compacted: int,
 ) -> RevisionAtTime:
     """Find the revision that was current at a time. `newest` and `compacted` are the current and
-    the compact revision. Raises NoRevisionAtTime."""
+    the compact revision. Raises `NoRevisionAtTime` if the time is in the future, or if its revision
+    is unknown or compacted."""
     at = time_text(requested)
     if requested > now:
         raise NoRevisionAtTime(f"{at} is in the future.")

@@ -21,7 +21,7 @@ from django.utils.timezone import now
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
-from console.monitoring.continuous_backup import Span, backup_state
+from console.monitoring.continuous_backup import TimeSpan, backup_state
 from console.monitoring.sampler import Poll, sampler
 from console.pages.members.views import PROGRAMS
 from console.pages.overview.context import member_row
@@ -116,7 +116,7 @@ def _poll(cluster: Cluster) -> Poll:
     return poll
 
 
-def _newest_period_per_timeline(spans: list[Span]) -> list[Period]:
+def _newest_period_per_timeline(spans: list[TimeSpan]) -> list[Period]:
     """Return the newest period of each timeline of the continuous backup, newest first.
 
     Earlier timelines are included, because they may have the only copy of the keys after a member
@@ -152,7 +152,7 @@ def _most_up_to_date(survivors: list[MemberHealth]) -> MemberHealth | None:
 
 
 def _backups_above(
-    revision: int, snapshots: list[Snapshot], spans: list[Span]
+    revision: int, snapshots: list[Snapshot], spans: list[TimeSpan]
 ) -> list[tuple[datetime, int]]:
     """Return (time, revision) for the backups that may have more data than `revision`.
 

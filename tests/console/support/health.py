@@ -11,7 +11,7 @@ def clear_sampler_cache() -> None:
     """Clear the sampler's cache, so that the next page polls the members again."""
     from console.monitoring.sampler import sampler
 
-    sampler._slots.clear()
+    sampler._poll_states.clear()
 
 
 INDEX = 1000
