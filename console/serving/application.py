@@ -46,10 +46,13 @@ class ViewLimit:
 
 
 class BasePath:
-    """ASGI middleware that serves the console under KEYDECK_BASE_PATH, whether or not the proxy
-    strips that path. Afterwards HTTP paths start with it, and WebSocket paths don't.
+    """ASGI middleware that serves the console under KEYDECK_BASE_PATH, such as /keydeck.
 
-    The routes of pages include the base path (urls.py), so `reverse` is right in every thread."""
+    A proxy may or may not strip that base path, so each request's path is normalised:
+
+    - An HTTP path gets the base path, because the routes in urls.py include it. With such routes,
+      Django's `reverse` also returns the right URL in background threads.
+    - A WebSocket path loses the base path."""
 
     def __init__(self, application: Any) -> None:
         self._application = application

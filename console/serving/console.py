@@ -46,16 +46,19 @@ KEY = "tls.key"
 
 
 def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
-    """Migrate the database, and create the first admin if there are no accounts. `name` and
-    `endpoints` describe the first cluster, if any. Raises CommandError."""
+    """Migrate the database, and create the first admin if there are no accounts. If `endpoints` are
+    given, store a connection to that cluster under `name`.
+
+    Raises `CommandError` if the database, the console's keys or the cluster's certificates are
+    unusable."""
     return_freed_memory()
     raise_open_files_limit()
     with setup_lock():
         migrate()
         check_keys()
         password = bootstrap_admin()
-        # Don't print the password on a machine of `keydeck init`, where it would enter the systemd
-        # journal. That command sets another password and shows it.
+        # CLUSTER_ID is set on machines that `keydeck init` has set up. There, a printed password
+        # would enter the systemd journal, so `keydeck init` sets and shows another password.
         if password and not settings.CLUSTER_ID:
             print("\n  First start. Sign in as  admin")
             print(f"  with the password        {password}")
@@ -101,7 +104,8 @@ class BackgroundTasks:
 def serve(
     host: str, port: int, name: str, endpoints: Sequence[str], *, ready: Callable[[], None]
 ) -> None:
-    """Run the console until SIGINT or SIGTERM. `name` and `endpoints` are those of `prepare`."""
+    """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the cluster to
+    connect to. `ready` is called when the server accepts requests."""
     prepare(name, endpoints)
     _run_server(host, port, ready)
     # Force the exit after a delay. Python waits for all request threads at exit, and a thread that
@@ -112,8 +116,8 @@ def serve(
 
 
 def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
-    # Importing daphne's server installs its reactor, which has to happen before anything else asks
-    # for one.
+    # Import daphne's server first. It installs an asyncio-based reactor (Twisted's event loop);
+    # importing `reactor` before that would install the default reactor.
     from console.serving.server import ConsoleServer  # isort: skip
     from daphne.endpoints import build_endpoint_description_strings
     from twisted.internet import reactor

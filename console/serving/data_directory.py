@@ -1,4 +1,4 @@
-"""Creates the console's data directory and its keys, unless they exist.
+"""Creates the console's data directory and its secret keys, unless they exist.
 
 <data-dir>/                 0700
   member/                   the member's own directory
@@ -28,7 +28,8 @@ from console.encryption import create_key, write_secret
 
 
 def create_files(data_dir: Path, console_dir: Path) -> None:
-    """Create the directories and keys that don't exist yet. Raises `CommandError`."""
+    """Create the directories and key files that don't exist yet. Raises `CommandError` if they
+    can't be written."""
     try:
         for directory in (data_dir, console_dir):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -47,6 +48,7 @@ def create_files(data_dir: Path, console_dir: Path) -> None:
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
+    """Hold an exclusive file lock on `directory`, if its filesystem supports that."""
     handle = os.open(directory, os.O_RDONLY)
     try:
         with contextlib.suppress(OSError):  # some network filesystems can't lock directories
@@ -56,16 +58,16 @@ def locked(directory: Path) -> Iterator[None]:
         os.close(handle)
 
 
-def _find_place_for_temporary_files(otherwise: Path) -> None:
-    """Use the directory `otherwise` for temporary files if the system has no writable one, as in a
+def _find_place_for_temporary_files(fallback: Path) -> None:
+    """Use the directory `fallback` for temporary files if the system has no writable one, as in a
     read-only container. Large requests and SQLite need them."""
     try:
         tempfile.gettempdir()
     except FileNotFoundError:
-        otherwise.mkdir(mode=0o700, exist_ok=True)
-        os.environ["TMPDIR"] = str(otherwise)
-        # SQLite has read TMPDIR when it was imported. The pragma applies to the whole process.
+        fallback.mkdir(mode=0o700, exist_ok=True)
+        os.environ["TMPDIR"] = str(fallback)
+        # SQLite read TMPDIR at import, so use a pragma, which applies to the whole process.
         with contextlib.closing(sqlite3.connect(":memory:")) as database:
-            quoted = str(otherwise).replace("'", "''")
+            quoted = str(fallback).replace("'", "''")
             with contextlib.suppress(sqlite3.OperationalError):  # the console starts without it
                 database.execute(f"PRAGMA temp_store_directory = '{quoted}'")

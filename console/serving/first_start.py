@@ -1,4 +1,5 @@
-"""Creates the database and the first account of the console. Every step is idempotent."""
+"""Sets up the console's database: its tables, the first account and the first cluster connection.
+The steps run at every start, so they are idempotent."""
 
 from __future__ import annotations
 
@@ -58,7 +59,7 @@ def check_keys() -> None:
 
 
 def migrate() -> None:
-    """Create or update the console's tables. Raises `CommandError`."""
+    """Create or update the console's tables. Raises `CommandError` on a database error."""
     try:
         call_command("migrate", verbosity=0, interactive=False)
     except (DatabaseError, MigrationSchemaMissing) as error:
@@ -82,9 +83,10 @@ def bootstrap_admin() -> str | None:
 
 
 def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
-    """Store the console's connection to the cluster that `manage.py serve` was started for. If the
-    connection already exists, its endpoints are replaced only if `endpoints` differ from those of
-    the last start, so that changes made under Clusters are kept."""
+    """Store the console's connection to the cluster that `manage.py serve` was started for.
+
+    An admin may have edited the connection on the Clusters page. To keep such edits, the stored
+    endpoints are replaced only if `endpoints` has changed since the last start."""
     text = "\n".join(endpoints)
     while Cluster.objects.filter(name=name).exists():
         name += " (new)"

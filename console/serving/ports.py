@@ -6,6 +6,7 @@ import socket
 
 
 def taken(host: str, port: int) -> bool:
+    """Whether a server would fail to listen on this address."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         # Set SO_REUSEADDR as servers do, so that a port in TIME_WAIT counts as free.
@@ -18,6 +19,7 @@ def taken(host: str, port: int) -> bool:
 
 
 def accepts(host: str, port: int) -> bool:
+    """Whether a server accepts TCP connections at this address."""
     try:
         with socket.create_connection((host, port), timeout=0.5):
             return True

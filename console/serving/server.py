@@ -1,8 +1,10 @@
-"""The daphne web server with three additions. Importing this module installs daphne's reactor.
+"""The console's web server: daphne, which is based on Twisted, with three additions.
 
 - A request gets status 413 if its body is too large, and 414 if its URL is too long.
-- A response waits for its reader, so that a large download isn't buffered in memory.
-- The connection closes if a view fails during its response, so that the browser stops waiting."""
+- Sending pauses for a slow client, so that a large download isn't buffered in memory.
+- The connection closes if a view fails during its response, so that the browser stops waiting.
+
+Importing this module installs daphne's reactor (Twisted's event loop)."""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ URL_TOO_LONG = (
 
 
 class FlowControl:
-    """A Twisted push producer. `is_writable` is clear while the connection's buffer is full."""
+    """Tracks whether a connection can take more data. Twisted calls these methods (its push
+    producer interface) when the send buffer fills up or empties."""
 
     def __init__(self) -> None:
         self.is_writable = asyncio.Event()

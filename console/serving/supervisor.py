@@ -74,8 +74,9 @@ def log_directory(data_dir: Path) -> Path:
 def local_members(
     data_dir: Path, count: int, client_port: int, peer_port: int
 ) -> list[LocalMember]:
-    """Return the members to start. A single member uses `data_dir`/member. Several members form a
-    separate cluster, with ports ten apart."""
+    """Return the members to start. A single member uses `data_dir`/member. Several members use
+    `data_dir`/cluster-of-<count>, so each cluster size has separate data. Their ports are
+    PORTS_APART apart."""
     logs = log_directory(data_dir)
     if count == 1:
         return [
@@ -236,7 +237,8 @@ class Supervisor:
 
     def start(self) -> None:
         """Start the members and the console, and wait until they accept clients. Raises
-        ChildFailed."""
+        `ChildFailed` if a member isn't ready in time, if all members exit, or if the console exits
+        by itself."""
         for member in self._members:
             member.spawn()
         for member in list(self._members):
@@ -268,7 +270,7 @@ class Supervisor:
                 ended = f"{member.name} exited unexpectedly with status {member.status()}"
                 if not running:
                     raise ChildFailed(ended + member.log_tail())
-                self._report(f"{ended}; the others keep running.{member.log_tail()}")
+                self._report(f"{ended}; the other members keep running.{member.log_tail()}")
             if self._console.status() is not None:
                 self._report(
                     f"the console exited with status {self._console.status()}; restarting it."

@@ -30,6 +30,8 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
+        """Reset the password. Raises `CommandError` if there is no database, or if the account is
+        missing, is disabled, or uses single sign-on and --unlink isn't given."""
         _require_existing_database()
         account = _account(options["username"])
         if account.identity and not options["unlink"]:

@@ -1,4 +1,7 @@
-"""`manage.py serve`: starts one or more members and their console, without any setup."""
+"""`manage.py serve`: starts one or more members and their console, without any setup.
+
+With local members, this process only supervises its children. It starts the console by running this
+command again with --no-member. With that flag, the process runs the web server itself."""
 
 from __future__ import annotations
 
@@ -115,9 +118,9 @@ class Command(BaseCommand):
     ) -> None:
         """Run the members and the console as child processes, until SIGINT or SIGTERM or until the
         last member exits. The members keep running if the console is killed."""
-        # Make SIGTERM raise KeyboardInterrupt, so that the children are stopped. The console
-        # process doesn't do this: it has nothing to clean up until Twisted installs a handler, and
-        # Python ignores an exception that is raised while a finalizer runs.
+        # Make SIGTERM raise KeyboardInterrupt, so that the children are stopped.
+        # Don't do this in the console process, which has nothing to clean up before Twisted handles
+        # signals. It could miss the signal, because Python ignores exceptions in finalizers.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         host = options["console_host"]
         port = options["console_port"]
