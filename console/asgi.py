@@ -1,10 +1,10 @@
 """The console for `daphne console.asgi:application` and `manage.py runserver`.
 
-Importing this module prepares the database and starts the background tasks, as `keydeck serve`
-does. daphne doesn't send ASGI's lifespan events, and backups must not wait for a first request.
+Importing this module prepares the database and starts the background tasks. There is no better
+moment: daphne doesn't send ASGI's startup event, and backups must not wait for the first request.
 
-Unlike `keydeck serve`, daphne doesn't limit the size of a request, so put a proxy that does in
-front of it."""
+Unlike `keydeck serve`, daphne doesn't limit the size of a request. Run it behind a proxy that has
+such a limit."""
 
 import atexit
 import os

@@ -1,7 +1,8 @@
-"""Writes the console's audit log, which has one row for every write to a cluster.
+"""Writes the console's audit log, which records every write to a cluster, and actions such as
+signing in or revealing secrets.
 
-The row is stored with the outcome `sent` before the write is sent, and updated when the response
-arrives. If the console stops in between, `sent` shows that the outcome is unknown."""
+A write's row is stored beforehand with the outcome `sent`, and updated when the response arrives.
+If the console stops in between, the row keeps `sent`, which means that the outcome is unknown."""
 
 from __future__ import annotations
 
@@ -67,15 +68,15 @@ def recorded(
         if row.outcome == Outcome.SENT:
             row.outcome = Outcome.DONE
     except Exception as error:
-        last = sent[-1] if len(sent) > earlier_count else None
+        last_write = sent[-1] if len(sent) > earlier_count else None
         if isinstance(error, ClusterError):
             row.outcome = _outcome(error)
             row.detail = " · ".join(filter(None, [row.detail, error.message]))
         elif row.outcome == Outcome.SENT:
             row.outcome = Outcome.FAILED
             row.detail = type(error).__name__
-        if last and (last.is_applied or last.is_unknown):
-            row.outcome = Outcome.DONE if last.is_applied else Outcome.SENT
+        if last_write and (last_write.is_applied or last_write.is_unknown):
+            row.outcome = Outcome.DONE if last_write.is_applied else Outcome.SENT
         raise
     finally:
         row.save()
@@ -128,7 +129,8 @@ def note(
 
 
 def note_read(request: HttpRequest, action: str, target: str, detail: str = "") -> None:
-    """Record a read of `request.cluster` that bypasses masking, such as a download."""
+    """Record a read of `request.cluster` in which secret values aren't masked, such as a
+    download."""
     note(request, action, target, detail=detail, cluster=getattr(request, "cluster", None))
 
 

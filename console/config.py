@@ -1,4 +1,4 @@
-"""The console's settings, and how they are read from the environment and from files."""
+"""The console's environment variables, and the functions with which settings.py parses them."""
 
 import logging
 import math
@@ -131,7 +131,7 @@ def listed(name: str) -> list[str]:
 
 
 def positive_number(name: str) -> float:
-    """Read a positive number from an environment variable. Raises `ValueError`."""
+    """Read a positive number from an environment variable. Raises `ValueError` for other values."""
     try:
         number = float(text(name) or VARIABLES[name].default)
     except ValueError:
@@ -142,7 +142,7 @@ def positive_number(name: str) -> float:
 
 
 def log_level(name: str) -> str:
-    """Read a log level from an environment variable. Raises `ValueError`."""
+    """Read a log level from an environment variable. Raises `ValueError` for an unknown level."""
     level = (text(name) or VARIABLES[name].default).upper()
     if level not in logging.getLevelNamesMapping():
         raise ValueError(f"{name} must be DEBUG, INFO, WARNING or ERROR, not {text(name)!r}")
@@ -150,8 +150,8 @@ def log_level(name: str) -> str:
 
 
 def base_path(name: str) -> str:
-    """Read a URL path such as /keydeck. The result has no trailing slash, so the root is "".
-    Raises `ValueError`."""
+    """Read a URL path such as /keydeck. The result has no trailing slash, so the root is "". Raises
+    `ValueError` if the value isn't such a path."""
     path = f"/{text(name).strip('/')}".rstrip("/")
     if not re.fullmatch(r"(/[\w~-][\w.~-]*)*", path, re.ASCII):
         raise ValueError(f"{name} must be a path such as /keydeck, without scheme and host")
@@ -159,7 +159,8 @@ def base_path(name: str) -> str:
 
 
 def origins(name: str) -> list[str]:
-    """Read a comma-separated list of origins such as https://example.com. Raises `ValueError`."""
+    """Read a comma-separated list of origins such as https://example.com. Raises `ValueError` if an
+    item isn't an origin."""
     urls = [word.rstrip("/") for word in listed(name)]
     if not all(re.fullmatch(r"https?://[^/]+", url) for url in urls):
         raise ValueError(f"{name} must list origins such as https://example.com, without a path")
@@ -170,7 +171,8 @@ Network = IPv4Network | IPv6Network
 
 
 def networks(name: str) -> list[Network]:
-    """Read a comma-separated list of IP addresses and networks. Raises `ValueError`."""
+    """Read a comma-separated list of IP addresses and networks. Raises `ValueError` if an item is
+    invalid."""
     try:
         return [ip_network(word, strict=False) for word in listed(name)]
     except ValueError as error:
@@ -178,8 +180,11 @@ def networks(name: str) -> list[Network]:
 
 
 def client_address(peer: str, forwarded_for: str, proxies: list[Network]) -> str:
-    """Return the client's IP address. If `peer` is a trusted proxy, that is the last address in
-    X-Forwarded-For that isn't a trusted proxy; earlier addresses can be forged."""
+    """Return the client's IP address. `peer` is the address from which the connection came.
+
+    If `peer` is one of the trusted `proxies`, the result is the last address in X-Forwarded-For
+    that isn't a trusted proxy. Earlier addresses in that header are ignored, because they can be
+    forged."""
     client = peer
     for word in reversed([*forwarded_for.split(","), peer]):
         try:
@@ -204,7 +209,8 @@ def read_or_random(path: Path) -> str:
 
 def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     """Convert a database URL to Django's database settings. Without a URL, use SQLite in
-    `directory`. Raises `ValueError`."""
+    `directory`. Raises `ValueError` if the URL is invalid or unsupported, or if the PostgreSQL
+    driver is needed but not installed."""
     if not url:
         return sqlite(directory / "console.sqlite3")
     try:

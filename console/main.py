@@ -1,4 +1,7 @@
-"""The `keydeck` command, and `manage.py`, which also has Django's commands for developers."""
+"""The entry points of `keydeck` (`main`) and `manage.py` (`manage`).
+
+Both run the console's COMMANDS. `keydeck` also has the MACHINE_COMMANDS, which set up production
+clusters. `manage.py` also has Django's commands for developers."""
 
 from __future__ import annotations
 
@@ -89,7 +92,8 @@ def _load_settings() -> None:
             os.environ["KEYDECK_DATA_DIR"] = sys.argv[position + 1]
         elif word.startswith("--data-dir="):
             os.environ["KEYDECK_DATA_DIR"] = word.removeprefix("--data-dir=")
-    os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"  # it may name another project's
+    # Overwrite the variable, because the user's shell may have set it for another project.
+    os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"
     try:
         import_module("console.settings")
     except ValueError as error:

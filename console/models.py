@@ -1,4 +1,8 @@
-"""The console's database models, such as accounts, cluster connections, jobs and the audit log."""
+"""The console's database models, such as accounts, cluster connections, jobs and the audit log.
+
+An account is a person's login to the console. It is separate from an etcd user, which belongs to a
+cluster. A connection (the model `Cluster`) is the saved endpoints and credentials of one
+cluster."""
 
 from __future__ import annotations
 
@@ -160,7 +164,7 @@ class Cluster(models.Model):
     """The endpoints that `serve` was last started with, if it created this connection."""
     etcd_cluster_id = models.CharField(max_length=16, default="", editable=False)
     """The hexadecimal ID of the cluster that responded first. Endpoints that report another ID
-    aren't used until an admin clears it."""
+    aren't used until an admin resets this field."""
     is_read_only = models.BooleanField(default=False)
     tls_ca = models.TextField(blank=True, default="")
     tls_certificate = models.TextField(blank=True, default="")
@@ -169,6 +173,7 @@ class Cluster(models.Model):
     etcd_user = models.CharField(max_length=200, blank=True, default="")
     etcd_password_encrypted = models.TextField(blank=True, default="")
     asks_sign_in = models.BooleanField(default=False)
+    """Whether each person must sign in with their own etcd user, instead of using `etcd_user`."""
     snapshot_directory = models.CharField(max_length=80, editable=False)
     """The name of the subdirectory for this connection's snapshots. The name is never reused, so a
     new connection can't see the backups of a removed one."""
@@ -311,8 +316,8 @@ class LoginFailure(models.Model):
 class Job(models.Model):
     """A background operation on a cluster, such as a defragmentation (jobs/worker.py).
 
-    Jobs with the same `lane` can't run at the same time on one cluster. The lane KEYS is an
-    exception, because each of its writes checks that the key is unchanged.
+    A lane is a group of jobs that exclude each other: a cluster runs one job per lane at a time.
+    Only jobs in the lane KEYS may overlap, because each write checks that its key is unchanged.
 
     `steps` records the progress for each member or stage. Member IDs are stored as hexadecimal
     text, because JSON may round 64-bit numbers."""
@@ -601,6 +606,7 @@ class Alert(models.Model):
     resolution = models.TextField(blank=True, default="")
     """Why the alert was closed, such as a removed connection. Empty if its problem has ended."""
     checks = models.PositiveSmallIntegerField(default=0)
+    """The number of checks that found the problem, up to the number at which the alert fires."""
     clear_checks = models.PositiveSmallIntegerField(default=0)
     """The number of consecutive checks that didn't find the problem."""
     started_at = models.DateTimeField(default=now)

@@ -1,7 +1,7 @@
 """Django settings of the console: safe defaults, changed by the variables of `config.py` only.
 
-Importing this module writes nothing and starts nothing. Secrets are in files next to the
-database, never in it; `serving/data_directory.py` creates them.
+Importing this module writes nothing and starts nothing. The keys for sessions and encryption are in
+files, never in the database; `serving/data_directory.py` creates these files.
 """
 
 import hashlib
@@ -146,7 +146,7 @@ CSRF_FAILURE_VIEW = "console.web.errors.csrf_failure"
 MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
 
 SECURE_SSL_REDIRECT = HTTPS
-SECURE_HSTS_SECONDS = 31_536_000 if HTTPS else 0
+SECURE_HSTS_SECONDS = 365 * 24 * 3600 if HTTPS else 0
 # HSTS for subdomains and preloading would also affect sites that aren't the console's.
 SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 SECURE_REFERRER_POLICY = "same-origin"

@@ -1,4 +1,5 @@
-"""Formats bytes, numbers, sizes and times on all pages."""
+"""The template tags and filters that all pages can use. They format keys, values, numbers and
+times, render form fields, and build URLs."""
 
 from __future__ import annotations
 
@@ -66,7 +67,8 @@ def field(bound: BoundField, **options: Any) -> dict[str, Any]:
 
 @register.simple_tag(takes_context=True)
 def confirmed(context: Context, form: Form) -> SafeString:
-    """The CSRF token and the values of a previewed form, as hidden fields (forms.py)."""
+    """Render the CSRF token and the values of a previewed form as hidden fields, so that the
+    confirmation submits the same values (web/forms.py)."""
     pairs = [("csrfmiddlewaretoken", context.get("csrf_token")), *form.confirmed_values()]
     return format_html_join("", '<input type="hidden" name="{}" value="{}">', pairs)
 
@@ -207,6 +209,7 @@ def duration(seconds: float | None) -> str:
 
 @register.filter
 def ago(seconds: float | None) -> str:
+    """Format an age precisely: "now", "42 s ago", "3 min 12 s ago". None becomes "not seen"."""
     if seconds is None:
         return "not seen"
     if 60 <= seconds < 3600:  # `3:12 ago` could be hours and minutes
@@ -236,7 +239,7 @@ def per_second(rate: float) -> str:
 
 @register.simple_tag
 def cluster_state(cluster: Cluster) -> Verdict:
-    """The last known verdict of a cluster, without polling its members."""
+    """Return a cluster's last known health as a `Verdict`, without polling its members."""
     return verdict_of(cluster, last_poll(cluster))
 
 
@@ -277,7 +280,7 @@ def milliseconds(seconds: float | None) -> str:
 
 
 VIEW_OPTION_PAGES = {"key", "key_raw", "key_history", "key_revisions"}
-"""Pages about a key whose links keep the view options."""
+"""Links to these pages keep the key browser's view options, such as the folder separator."""
 
 
 @register.simple_tag(takes_context=True)
@@ -299,7 +302,8 @@ def prefix_url(context: Context, cluster: Cluster, prefix: bytes) -> str:
 
 @register.simple_tag(takes_context=True)
 def url_in_cluster(context: Context, other: Cluster) -> str:
-    """The URL of the open key or folder in another cluster, or else of its overview."""
+    """Return the URL of the current page's key or folder in the cluster `other`. Outside the key
+    pages, or if `other` is the current cluster, return the URL of that cluster's overview."""
     if context.get("section") != "keys" or other == context["cluster"]:
         return key_urls.page_url(other, "overview")
     if context.get("key"):

@@ -1,8 +1,8 @@
-"""The rows of the key list and the tree, as template tags.
+"""Template tags that render the rows of the key list and the key tree.
 
-A page has up to 200 rows. As templates they took more than half of its processor time
-(`make bench-console`), so they are formatted here. All text must pass through `escape`.
-"""
+A page has up to 200 rows. Rendering them with Django templates took more than half of the page's
+processor time (`make bench-console`), so their HTML is built in Python. Nothing is escaped
+automatically here: all text must pass through `escape`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Formats users, roles and ranges."""
+"""Template tags and filters for etcd users, roles and the key ranges (`Span`) of permissions."""
 
 from __future__ import annotations
 
