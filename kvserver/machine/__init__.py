@@ -5,8 +5,8 @@ They run as root on the machine that they change. They write ordinary settings f
 call etcd's API. A command first checks everything and returns a list of steps, which `--dry-run`
 only prints. It derives the steps from what it finds, so it can be repeated after an interruption.
 
-A member never founds a cluster: its settings always say `existing`. `init` and `restore` build the
-first member's data directory themselves (`founding.py`).
+The server never creates a new cluster by itself, because its initial cluster state is always
+`existing`. Instead, `init` and `restore` build the first member's data directory (`founding.py`).
 
 One machine, the *console machine*, also runs the console and the backup. The cluster stores its
 address and the backup's location in a key (`state.Settings`), so that any member can pass them on.

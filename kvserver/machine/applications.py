@@ -33,7 +33,10 @@ def certificate_steps(
     uses_password: bool = False,
 ) -> list[Step]:
     """Return the steps that give the application `name` a user, access to `prefixes`, and a
-    certificate in `directory`. Raises `CommandFailed` or `CallFailed`."""
+    certificate in `directory`. With `uses_password`, a new user signs in with a generated password.
+
+    Raises `CommandFailed` if the arguments are invalid, or conflict with existing users or files.
+    Raises `CallFailed` if a request to the cluster fails."""
     if checks.checked_name(name) == "root":
         raise CommandFailed(f"Keydeck itself uses the user {name}: choose another name")
     if "" in prefixes:
@@ -101,15 +104,18 @@ def _has_password(client: Client, name: str) -> bool:
 def _check_directory(machine: Machine, directory: Path, common_name: str) -> None:
     """Fail if the directory has the certificate of another user or cluster."""
     files = read_files(directory)
-    is_other = files["ca.crt"] not in (b"", machine.state.authorities.client.certificate)
+    has_other_certificate = files["ca.crt"] not in (
+        b"",
+        machine.state.authorities.client.certificate,
+    )
     if files["tls.crt"]:
         subject = x509.load_pem_x509_certificate(files["tls.crt"]).subject
         names = [part.value for part in subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
         if not names:
             names = [""]
         if names != [common_name]:
-            is_other = True
-    if is_other:
+            has_other_certificate = True
+    if has_other_certificate:
         raise CommandFailed(
             f"{directory} has a different certificate: choose another directory with --output"
         )

@@ -1,6 +1,11 @@
-"""Chooses and checks the location of the continuous backup.
+"""Chooses and checks the location of the continuous backup, for `keydeck init`, `join` and
+`restore`.
 
-A backup is described by the variables of `backup.env`. BACKUP_URL is a directory or an S3 URL."""
+The backup runs on the same machine as the console (the "console machine"). In this module, a
+`backup` is a dictionary with the variables of that machine's file `backup.env`: BACKUP_URL, which
+is a directory or an S3 URL, and any AWS_* credentials. The "shell's credentials" are the AWS_*
+variables of the user who runs the command.
+"""
 
 from __future__ import annotations
 
@@ -61,8 +66,8 @@ def directory_of(backup: Mapping[str, str]) -> Path | None:
 
 
 def catalog_of(backup: Mapping[str, str]) -> Catalog:
-    """Read a backup's catalog. Like the backup service, this uses the credentials in `backup`, and
-    not the shell's. Raises `TargetError`."""
+    """Read the list of a backup's contents. Like the backup service, this uses the credentials in
+    `backup`, and not the shell's. Raises `TargetError` if the location can't be read."""
     shell = credentials_in(os.environ)
     _use_credentials(credentials_in(backup))
     try:
@@ -162,15 +167,17 @@ def _mount_of(path: Path) -> Path:
 
 def is_being_recorded(backup: Mapping[str, str]) -> bool:
     """Whether a process is still writing to the backup, which proves that its cluster has a quorum.
-    This watches the backup for up to `SILENCE_SECONDS`. Raises `TargetError`."""
-    asked = SystemClock.wall()
+
+    This watches the backup for up to `SILENCE_SECONDS`, to see whether its end time advances.
+    Raises `TargetError` if the location can't be read."""
+    started_at = SystemClock.wall()
     first_end = None
     while periods := catalog_of(backup).periods:
         last = periods[-1]
         if first_end is None:
             first_end = last.end  # in the future if the backup's clock was ahead
-        silent_seconds = SystemClock.wall() - min(last.end, asked)
-        if last.end > max(asked, first_end) + 1:  # a snapshot's time is rounded up
+        silent_seconds = SystemClock.wall() - min(last.end, started_at)
+        if last.end > max(started_at, first_end) + 1:  # a snapshot's time is rounded up
             return not last.series[-1].head.is_stopped
         if last.series[-1].head.is_stopped or silent_seconds > SILENCE_SECONDS:
             return False

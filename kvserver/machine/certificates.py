@@ -55,9 +55,10 @@ def write_certificate(
     hosts: Sequence[str] = (),
     group: str = "root",
 ) -> None:
-    """Issue a certificate, whose key only root and `group` can read.
+    """Issue a certificate into `directory`. Only root and `group` can read its private key.
 
-    A renewal keeps the key. Only one file changes then, so no program sees half of a pair."""
+    A renewal keeps the key, so that a running program never reads a certificate and a key that
+    don't match."""
     files = read_files(directory)
     old = KeyPair(files["tls.crt"], files["tls.key"])
     renews = old if load_certificate(old) else None

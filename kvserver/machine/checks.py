@@ -1,4 +1,5 @@
-"""Checks a machine before a command changes it. Functions raise `CommandFailed`."""
+"""Checks a machine's name, address, ports, clock and data before `keydeck init`, `join` or
+`restore` changes anything. A failed check raises `CommandFailed`."""
 
 from __future__ import annotations
 
@@ -45,14 +46,21 @@ def checked_address(machine: Machine, text: str) -> str:
 
 
 def choose_name(machine: Machine, given: str, earlier: State | None) -> str:
+    """Return the member's name: `given` by the user, else from the machine's `earlier` state, else
+    the host name. Raises `CommandFailed` if the name is invalid."""
     if earlier and not given:
         return earlier.name
     return checked_name(given or machine.system.host_name())
 
 
 def choose_address(machine: Machine, given: str, earlier: State | None, member: str) -> str:
-    """Return this machine's address. A new machine uses the address from which it connects to
-    `member`. Raises `CommandFailed`."""
+    """Return this machine's address. The first available choice is used:
+
+    1. the address `given` by the user;
+    2. the address in the machine's `earlier` state, if the machine still has it;
+    3. the local address that is used to connect to the address `member`.
+
+    Raises `CommandFailed` if other machines can't reach this machine at the chosen address."""
     if earlier and not given and earlier.address in machine.system.addresses():
         return earlier.address
     return checked_address(machine, given or machine.system.address_towards(member))
@@ -87,13 +95,14 @@ def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None
 
 
 def check_clock_against_backup(machine: Machine, periods: Sequence[Period]) -> None:
-    """Raise `CommandFailed` if this machine's clock is too far behind for a restore.
+    """Raise `CommandFailed` if this machine's clock is too far behind to restore a backup.
 
-    A restore derives its revision from the clock, so a slow clock could repeat revisions of the old
-    cluster. Without that risk, a backup that ends in the future is accepted, because the backup's
-    clock may have been ahead."""
-    used = max(period.last_revision for period in periods) + UNRECORDED_REVISIONS
-    if machine.system.now() <= REVISION_EPOCH_SECONDS + used / REVISIONS_PER_SECOND:
+    A restore computes the new cluster's first revision from the clock. If that revision isn't
+    safely above the revisions in the backup's `periods`, the clock must at least be past the
+    backup's end. Otherwise the times aren't compared, because the backup's clock may have been
+    ahead."""
+    last_used_revision = max(period.last_revision for period in periods) + UNRECORDED_REVISIONS
+    if machine.system.now() <= REVISION_EPOCH_SECONDS + last_used_revision / REVISIONS_PER_SECOND:
         check_clock_is_after(machine, periods[-1].end, "the backup ends")
 
 

@@ -1,4 +1,9 @@
-"""Reads and changes the running cluster, as its user root."""
+"""The calls that `keydeck init`, `join`, `restore` and `refresh` make to the cluster, as root.
+
+The "settings" (`state.Settings`) are what all machines must know, such as the members' addresses
+and the backup's location. Each machine has a copy. To "publish" the settings is to write them to a
+key in the cluster, from which the other machines update their copies.
+"""
 
 from __future__ import annotations
 
@@ -63,25 +68,25 @@ def _stored_settings(
 
 
 def notify_replaced_cluster(authorities: Authorities, settings: Settings) -> None:
-    """If a cluster that a restore has replaced is running again, write the new `settings` to it.
+    """Write the restored cluster's `settings` to the old cluster, if that is running again.
 
-    `keydeck refresh` on its machines then stops their members. Those machines can't fetch the
-    settings themselves, because they may know no address of the new cluster. Raises
-    `CallFailed`."""
+    `keydeck refresh` on the old machines then sees the settings and stops their members. The old
+    machines can't fetch the settings themselves, because they may know no address of the restored
+    cluster. Raises `CallFailed` if the write fails."""
     if not settings.former_addresses:
         return
     stored = _stored_settings(authorities, settings.former_addresses)
-    older = [
+    old_members = [
         address
-        for address, theirs in stored.items()
-        if theirs and theirs.founded_at < settings.founded_at
+        for address, member_settings in stored.items()
+        if member_settings and member_settings.founded_at < settings.founded_at
     ]
-    if older:
+    if old_members:
         print(
-            f"A replaced cluster runs at {', '.join(older)}. If it doesn't stop by itself, run "
-            "`systemctl disable --now keydeck` there."
+            f"A replaced cluster runs at {', '.join(old_members)}. If it doesn't stop by itself, "
+            "run `systemctl disable --now keydeck` there."
         )
-        with Client(root_config(authorities, older)) as client:
+        with Client(root_config(authorities, old_members)) as client:
             client.put(SETTINGS_KEY, encrypt(settings, authorities))
 
 
@@ -93,7 +98,8 @@ def observe(authorities: Authorities, addresses: Iterable[str], cluster_id: int 
 
 
 class Cluster:
-    """The cluster that `settings` describe. Methods raise `NotYet` or `CallFailed`."""
+    """The cluster that `settings` describe. Methods raise `NotYet` if the cluster has no quorum or
+    its leader doesn't respond, and `CallFailed` if a request fails."""
 
     def __init__(self, authorities: Authorities, settings: Settings) -> None:
         self.authorities = authorities
@@ -121,12 +127,15 @@ class Cluster:
             yield client
 
     def publish(self, **changes: Any) -> Settings:
-        """Store the settings in the cluster, with these changes and the current voters."""
+        """Store the settings in the cluster, with the current voters' addresses, and return them.
+
+        `changes` are new values for fields of `Settings`. Raises `NotYet` if another machine
+        changes the settings at the same time."""
         with self.leader() as client:
             stored = client.get(SETTINGS_KEY)
             published = decrypt(stored.value, self.authorities) if stored else None
             if published and published.cluster_id != self.settings.cluster_id:
-                published = None  # it was restored with the data
+                published = None  # the old cluster's settings, restored from the backup
             current = newest(published, self.settings)
             voters = [member for member in client.list_members().members if not member.isLearner]
             addresses = sorted(address_in(voter.peerURLs[0]) for voter in voters)
@@ -166,7 +175,8 @@ class Cluster:
 
 
 def add_user_with_role(client: Client, user: str, role: str, password: str | None = None) -> None:
-    """Create whichever of the user, the role and the grant is missing. Raises `CallFailed`."""
+    """Create whichever of the user, the role and the grant is missing. Raises `CallFailed` if a
+    request fails."""
     if role not in client.list_roles().roles:
         client.add_role(role)
     if user not in client.list_users().users:

@@ -1,7 +1,11 @@
-"""Starts a cluster of one member, for `init` and `restore`.
+"""Starts a new cluster with one member, for `keydeck init` and `keydeck restore`.
 
-The new data directory is complete before anything else changes. Saving the state with the new
-cluster's ID is the point of no return: from then on, a repeated command uses that directory."""
+The order of the steps makes it safe to repeat an interrupted command:
+1. The command prepares a complete data directory under `Machine.new_data`.
+2. It saves the machine's `State` with the new cluster's ID. From then on, a repeated command uses
+   the prepared directory instead of building another.
+3. It sets any old data aside, moves the prepared directory into place, and starts the member.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +42,10 @@ def is_prepared(machine: Machine, state: State) -> bool:
 
 
 def resumed(machine: Machine, state: State, backup_url: str) -> State:
-    """Return the state of an interrupted command with the user's corrections: edits of
-    `server.env`, and another `backup_url`. Raises `CommandFailed` or `TargetError`."""
+    """Return the state with which an interrupted command continues.
+
+    The result includes what the user has corrected since: edits of `server.env`, and another
+    `backup_url`. Raises `CommandFailed` or `TargetError` if that backup location is unusable."""
     settings = state.settings
     if machine.variables("server"):
         settings = replace(settings, server_variables=services.shared_server_variables(machine))

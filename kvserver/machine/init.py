@@ -1,4 +1,9 @@
-"""`keydeck init`: founds a cluster, or changes the backup of the cluster that it has founded."""
+"""`keydeck init`. Its effect depends on the state of the machine:
+
+- On a new machine, it creates a cluster with one member.
+- After an interrupted `init`, it finishes the work.
+- On a member, it sets up the console and the backup again, for example to move the backup.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +31,8 @@ DEFAULT_VARIABLES = {"ETCD_AUTO_COMPACTION_RETENTION": "24h"}
 def init_steps(
     machine: Machine, address: str = "", name: str = "", backup_url: str = ""
 ) -> list[Step]:
-    """Check the machine, and return the steps of `keydeck init`. They create a cluster, finish an
-    interrupted `init`, or set up the console and the backup again. Raises `CommandFailed`."""
+    """Check the machine, and return the steps of `keydeck init`. An argument is "" if the user
+    didn't give it. Raises `CommandFailed` if a check fails."""
     state = machine.find_state()
     if state is None:
         return _new_cluster_steps(machine, address, name, backup_url)
@@ -61,6 +66,7 @@ def _new_cluster_steps(machine: Machine, address: str, name: str, backup_url: st
     address = checks.checked_address(machine, address)
     name = checks.choose_name(machine, name, None)
     checks.check_ports(machine, address, runs_console=True)
+    # A restore computes its revision from the time since this date.
     checks.check_clock_is_after(machine, REVISION_EPOCH_SECONDS, "Keydeck's revisions begin")
     backup = backups.chosen_backup(machine, {}, backup_url, set())
 

@@ -1,4 +1,9 @@
-"""`keydeck invite` and `keydeck join`: add this machine to a cluster, or replace a member."""
+"""`keydeck invite` and `keydeck join`: add this machine to a cluster, or replace a member.
+
+`invite` runs on a member, and prints an invitation: the cluster's CAs and shared settings. `join`
+reads the invitation on the new machine. If no remaining member runs the console and the backup, the
+new machine takes them over.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,10 @@ def join_steps(
     replaces: str = "",
     backup_url: str = "",
 ) -> list[Step]:
-    """Check the machine and the cluster, and return the steps. Raises `CommandFailed`."""
+    """Check the machine and the cluster, and return the steps of `keydeck join`.
+
+    The keyword arguments are the command's options; "" means that an option wasn't given. Raises
+    `CommandFailed` if a check fails."""
     authorities = invitation.authorities
     checks.check_clock_is_after(machine, invitation.created_at, "the invitation was made")
     checks.check_replaceable(machine, authorities)
@@ -84,7 +92,7 @@ def join_steps(
         start = partial(services.start, machine, services.MEMBER)
         return [Step("Keep the member that this machine already has", start)]
 
-    runs_console = settings.console_address not in map(address_of, plan.others)
+    runs_console = settings.console_address not in map(address_of, plan.staying_members)
     checks.check_ports(machine, state.address, runs_console=runs_console)
     steps = [
         *services.leave_other_cluster(machine, state),
@@ -119,7 +127,7 @@ def _checked_plan(machine: Machine, cluster: Cluster, candidate: Candidate) -> J
     health = cluster.health()
     plan = plan_join(health, candidate)
     for row in health.rows:
-        if row.is_running and row.member in (*plan.others, *plan.remove_last):
+        if row.is_running and row.member in (*plan.staying_members, *plan.remove_last):
             _check_peer(machine, cluster, row.member)
     return plan
 
@@ -130,19 +138,19 @@ def _check_peer(machine: Machine, cluster: Cluster, member: Member) -> None:
     config = root_config(cluster.authorities, [address])
     try:
         socket.create_connection((address, PEER_PORT), REQUEST_SECONDS).close()
-        asked = machine.system.now()
+        sent_at = machine.system.now()
         peer_time = read_metrics(config, client_endpoint(address), REQUEST_SECONDS).wall_seconds
-        answered = machine.system.now()
+        received_at = machine.system.now()
     except OSError as error:
         raise NotYet(
             f"this machine can't reach {described(member)}: {os_reason(error)}. Open ports 2379 "
             "and 2380 between all members"
         ) from None
     margin = checks.CLOCK_DIFFERENCE_SECONDS_MAX
-    if peer_time is not None and not asked - margin <= peer_time <= answered + margin:
+    if peer_time is not None and not sent_at - margin <= peer_time <= received_at + margin:
         raise CommandFailed(
             f"the clocks of this machine and {described(member)} differ by "
-            f"{abs(answered - peer_time):.0f} s. {checks.SET_THE_CLOCK}"
+            f"{abs(received_at - peer_time):.0f} s. {checks.SET_THE_CLOCK}"
         )
 
 

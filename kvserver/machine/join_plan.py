@@ -1,4 +1,8 @@
-"""Decides which membership changes a join needs, and in which order. It does no I/O."""
+"""Decides which membership changes `keydeck join` needs, and in which order. It does no I/O.
+
+With `--replace`, the order depends on the old member. A working voter is removed after the new
+member has joined. A member that is down, or that has this machine's address, is removed first.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +44,8 @@ class JoinPlan:
     """False if the machine is already a voter."""
     remove_last: tuple[Member, ...]
     """The working members to remove after the join, so that the fault tolerance never drops."""
-    others: tuple[Member, ...]
-    """The other members that stay."""
+    staying_members: tuple[Member, ...]
+    """The members on other machines that aren't removed."""
 
 
 def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
@@ -50,59 +54,63 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
 
     Raises `NotYet` if the members' health prevents the join, and `CommandFailed` for other
     reasons."""
-    here = next((row for row in health.rows if address_of(row.member) == candidate.address), None)
-    old = _find_replaced(health, candidate, here)
-    is_voter = here is not None and _has_data_of_voter(candidate, here)
-    if is_voter and old is here:
+    local_member = next(
+        (row for row in health.rows if address_of(row.member) == candidate.address), None
+    )
+    replaced = _find_replaced(health, candidate, local_member)
+    is_voter = local_member is not None and _has_data_of_voter(candidate, local_member)
+    if is_voter and replaced is local_member:
         if not candidate.is_running:
             is_voter = False
         elif candidate.is_repeated:
-            old = None
+            replaced = None
         else:
             raise CommandFailed(
                 f"{candidate.replaces} is running on this machine. To discard its data and copy "
                 "the cluster's, run `systemctl stop keydeck` here, and repeat this command"
             )
     is_resumed = candidate.is_repeated and not candidate.is_finished
-    if is_voter and old and not is_resumed:
+    if is_voter and replaced and not is_resumed:
         raise CommandFailed(
             f"this machine is already the member {candidate.name}: run this command on the "
             f"machine that replaces {candidate.replaces}"
         )
 
-    first, last = _removals(here, old, is_voter=is_voter)
+    remove_first, remove_last = _removals(local_member, replaced, is_voter=is_voter)
 
-    others = [row for row in health.rows if row is not here and row is not old]
-    for row in first:
+    staying = [row for row in health.rows if row is not local_member and row is not replaced]
+    for row in remove_first:
         _require_checks(plan_remove(health, row), "keeps-quorum", "keeps-voter")
     if not is_voter:
-        for row in others:
+        for row in staying:
             _check_other_member(row, candidate)
-        _check_addition(health, [*others, *last], candidate)
-    return JoinPlan(_members(first), not is_voter, _members(last), _members(others))
+        _check_addition(health, [*staying, *remove_last], candidate)
+    return JoinPlan(_members(remove_first), not is_voter, _members(remove_last), _members(staying))
 
 
 def _removals(
-    here: MemberHealth | None, old: MemberHealth | None, *, is_voter: bool
+    local_member: MemberHealth | None, replaced: MemberHealth | None, *, is_voter: bool
 ) -> tuple[list[MemberHealth], list[MemberHealth]]:
-    """Return the members to remove before the join, and the members to remove after it. `here` is
-    the member at this machine's address, and `old` is the member to replace."""
-    first = []
-    last = []
-    if here and not is_voter:
+    """Return the members to remove before the join, and the members to remove after it.
+
+    `local_member` is the member at this machine's address, and `is_voter` says whether it stays as
+    a voter. `replaced` is the member that `--replace` names."""
+    remove_first = []
+    remove_last = []
+    if local_member and not is_voter:
         # A learner at this address is left over from an interrupted join.
-        if not (here is old or here.member.is_learner):
+        if not (local_member is replaced or local_member.member.is_learner):
             raise CommandFailed(
-                f"{described(here.member)} is a member, but this machine doesn't have its data. "
-                f"If the data is lost, add `--replace {here.member.label}`"
+                f"{described(local_member.member)} is a member, but this machine doesn't have its "
+                f"data. If the data is lost, add `--replace {local_member.member.label}`"
             )
-        first.append(here)
-    if old and old is not here:
-        if old.can_acknowledge and not old.member.is_learner:
-            last.append(old)
+        remove_first.append(local_member)
+    if replaced and replaced is not local_member:
+        if replaced.can_acknowledge and not replaced.member.is_learner:
+            remove_last.append(replaced)
         else:
-            first.append(old)
-    return first, last
+            remove_first.append(replaced)
+    return remove_first, remove_last
 
 
 def _members(rows: list[MemberHealth]) -> tuple[Member, ...]:
@@ -114,7 +122,7 @@ def _has_data_of_voter(candidate: Candidate, row: MemberHealth) -> bool:
 
 
 def _find_replaced(
-    health: Health, candidate: Candidate, here: MemberHealth | None
+    health: Health, candidate: Candidate, local_member: MemberHealth | None
 ) -> MemberHealth | None:
     if not candidate.replaces:
         return None
@@ -123,8 +131,9 @@ def _find_replaced(
         for row in health.rows
         if candidate.replaces in (row.member.name, address_of(row.member), row.member.hex_id)
     ]
-    if len(matches) > 1 and here in matches:  # a successor may have the name of the old member
-        matches.remove(here)
+    # The new member may have the same name as the member that it replaces.
+    if len(matches) > 1 and local_member in matches:
+        matches.remove(local_member)
     if len(matches) == 1:
         return matches[0]
     if not matches and candidate.is_repeated:
@@ -160,7 +169,7 @@ def _check_addition(health: Health, rows: list[MemberHealth], candidate: Candida
     remaining = replace(health, rows=tuple(rows))
     plan = plan_add(remaining, _members(rows), [peer_url(candidate.address)], as_voter=True)
     down = [row.member for row in rows if not row.can_acknowledge]
-    if down and plan.after.survives < 0:
+    if down and plan.after.survives < 0:  # the larger cluster would have no quorum
         raise NotYet(
             f"{described(down[0])} is down: start it, or replace it first with `keydeck join "
             f"--replace {down[0].label}`"

@@ -1,5 +1,5 @@
-"""Turns a machine without data into a voter. It is a learner until it has all data, so a failure
-doesn't affect the cluster's quorum."""
+"""The main step of `keydeck join`: adds this machine's member as a learner, waits until it has the
+data, and promotes it. A learner doesn't vote, so a failed join doesn't affect the quorum."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ def _add(machine: Machine, cluster: Cluster) -> int:
             client.add_member([url], is_learner=True)
         members = client.list_members().members
     [learner] = [member for member in members if url in member.peerURLs]
-    # The others are listed by their IDs, because the member to be replaced may have this name.
+    # List the other members under their IDs instead of their names. The member that is being
+    # replaced may have the same name as the learner.
     entries: list[str] = []
     for member in members:
         if member != learner:
@@ -73,8 +74,10 @@ def _database_bytes(cluster: Cluster) -> int:
 
 
 def _wait_for_data(machine: Machine, total_bytes: int, timeout_seconds: float) -> None:
-    """Wait until the member is ready. The progress bar is printed line by line, because the usual
-    output is a pipe of ssh."""
+    """Wait until the member is ready. Fail if no data arrives for `timeout_seconds`.
+
+    Each update of the progress bar is a new line, because the output usually goes through ssh and
+    isn't a terminal."""
     received_bytes = 0
     shown = 0
     deadline = SystemClock.monotonic() + timeout_seconds

@@ -1,4 +1,8 @@
-"""The files of a machine. The package's docstring shows their layout."""
+"""Reads and writes the files that `keydeck init`, `join` and `restore` manage: the settings in
+/etc/keydeck and the data in /var/lib/keydeck. The package's docstring shows their layout.
+
+Old data and settings are "set aside": moved to a path that contains the time, and not deleted.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ CONSOLE_USER = "keydeck-console"
 
 class Machine:
     """Reads and changes this machine's state, settings files and data directory. Each change is
-    atomic. Methods raise `OSError`."""
+    atomic. Methods raise `OSError` if a file operation fails."""
 
     def __init__(self, system: System) -> None:
         self.system = system
@@ -101,6 +105,7 @@ class Machine:
         self.write(self._state_file, to_json(state))
 
     def update(self, **changes: Any) -> None:
+        """Change fields of the `State` on disk."""
         self.save(replace(self.state, **changes))
 
     # The settings files of "server", "console", "backup" and "kvctl"
@@ -138,8 +143,8 @@ class Machine:
         return [address_in(url) for peer in peers for url in peer.peer_urls]
 
     def set_data_aside(self) -> None:
-        """Move the stopped member's data, if any. It stays inside the data directory, which may be
-        a mount point."""
+        """Move the stopped member's data, if any, into `old_data`. That directory is inside the
+        data directory, because a rename can't cross a mount point."""
         if (self.data / "member").exists():
             directory = self._unused_path(self.old_data, "")
             directory.mkdir(parents=True)

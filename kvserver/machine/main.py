@@ -68,6 +68,8 @@ class MachineCommand(click.Command):
     """A command whose function gets the `Machine` as its first argument."""
 
     def invoke(self, ctx: click.Context) -> None:
+        """Run the command. Raises `CommandFailed` if the system is unsuitable, for example without
+        systemd, or if a request to the cluster fails."""
         assert self.callback is not None
         ctx.obj.system.check()
         try:

@@ -1,5 +1,12 @@
-"""`keydeck refresh`, which a timer runs every minute: renews this machine's certificates, and
-follows changes of the cluster. It never starts a service that is stopped."""
+"""`keydeck refresh`, which a timer runs every minute on each member's machine.
+
+- It renews the machine's certificates.
+- It stores the user's edits of shared settings in the cluster, and fetches newer settings.
+- It points kvctl, the console and the backup at the current members.
+- It stops services that must no longer run here, for example after a restore on another machine.
+
+It never starts a service that is stopped.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""`keydeck restore`: replaces a lost cluster by a new one with the same CAs, on this machine."""
+"""`keydeck restore`: replaces a lost cluster by a new one with the same CAs, on this machine.
+
+1. Build a new data directory from a backup, a snapshot or a member's data.
+2. Find the old cluster's members, and refuse to continue if they still have a quorum.
+3. After the user's confirmation, start a cluster with one member (`founding.py`).
+
+The old members' addresses are in the cluster's shared `Settings`. Any copy of those can be
+outdated, so the restore compares the copies in the invitation, on this machine, in the backup, in
+the restored data and on the members that respond.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +59,10 @@ class Request:
 
 
 def remaining_steps(machine: Machine, invitation: Invitation, request: Request) -> list[Step]:
-    """Return the steps that finish this restore, or an empty list if it wasn't interrupted. Raises
-    `CommandFailed` or `TargetError`."""
+    """Return the steps that finish an interrupted run of the same restore. The list is empty if the
+    restore must start from the beginning.
+
+    Raises `CommandFailed` or `TargetError` if the location given with `--backup` is unusable."""
     state = machine.state_with(invitation.authorities)
     if state is None or state.is_finished or state.command != request.command:
         return []
@@ -71,55 +82,63 @@ def restore_steps(
     """Verify the data to restore, print what will be lost, and yield the steps of the restore.
 
     The caller must run the steps inside the `with` block; otherwise, the prepared data is deleted.
-    Raises `CommandFailed`, `KeydeckError` or `OSError`."""
+    Raises `CommandFailed` if a check fails, for example because the old cluster has a quorum.
+    Raises `KeydeckError` or `OSError` if the data is damaged or can't be read."""
     authorities = invitation.authorities
     checks.check_replaceable(machine, authorities)
     earlier = machine.state_with(authorities)
-    old = newest(invitation.settings, earlier.settings if earlier else None)
+    old_settings = newest(invitation.settings, earlier.settings if earlier else None)
     # Look for newer settings, because a saved invitation may lack later members and settings, or
     # name an abandoned backup.
-    old = backups.newest_settings(authorities, old, request.source.location)
-    old = find_settings(authorities, old)
+    old_settings = backups.newest_settings(authorities, old_settings, request.source.location)
+    old_settings = find_settings(authorities, old_settings)
     name = checks.choose_name(machine, request.name, earlier)
-    address = checks.choose_address(machine, request.address, earlier, old.addresses[0])
+    address = checks.choose_address(machine, request.address, earlier, old_settings.addresses[0])
     checks.check_ports(machine, address, runs_console=True)
     checks.check_clock_is_after(machine, invitation.created_at, "the invitation was made")
 
     cluster = founding.new_cluster(name, address)
     with _target_directory(machine, founding.id_of(cluster), request.is_dry_run) as target:
         now = machine.system.now()
-        contents = build(request.source, old.backup, target, cluster, now)
+        contents = build(request.source, old_settings.backup, target, cluster, now)
         print(f"Verified {contents.description}.")
         print(f"It has revision {contents.revision}. Keys: {contents.key_count:,}.")
-        restored = decrypt(contents.settings_value, authorities)
-        if restored and newest(old, restored) is not old:
-            old = backups.newest_settings(authorities, restored)
-        addresses = {address, *old.addresses, *invitation.settings.addresses}
-        if restored:
-            addresses.update(restored.addresses)
+        restored_settings = decrypt(contents.settings_value, authorities)
+        if restored_settings and newest(old_settings, restored_settings) is not old_settings:
+            old_settings = backups.newest_settings(authorities, restored_settings)
+        addresses = {address, *old_settings.addresses, *invitation.settings.addresses}
+        if restored_settings:
+            addresses.update(restored_settings.addresses)
         addresses.update(machine.peer_addresses())
-        old = find_settings(authorities, old, addresses)
-        addresses.update(old.addresses, old.former_addresses)
-        checks.check_clock_is_after(machine, old.founded_at, "the old cluster began")
+        old_settings = find_settings(authorities, old_settings, addresses)
+        addresses.update(old_settings.addresses, old_settings.former_addresses)
+        checks.check_clock_is_after(machine, old_settings.founded_at, "the old cluster began")
 
         health = observe(authorities, sorted(addresses))
-        later = _known_revisions(machine, health, old.backup, has_own_data=earlier is not None)
-        print(*describe_losses(contents, later, is_own=restored is not None), sep="\n")
+        revisions = _known_revisions(
+            machine, health, old_settings.backup, has_own_data=earlier is not None
+        )
+        print(*describe_losses(contents, revisions, is_own=restored_settings is not None), sep="\n")
         refuse_working_cluster(health)
-        own_ids = {old.cluster_id, restored.cluster_id if restored else 0}
-        backup = _continued_backup(machine, old, request.backup_url, own_ids)
-        others = sorted(addresses - {address})
-        if others:
-            print(f"Old members that run or return at {', '.join(others)} will be stopped.")
+        own_ids = {
+            old_settings.cluster_id,
+            restored_settings.cluster_id if restored_settings else 0,
+        }
+        backup = _continued_backup(machine, old_settings, request.backup_url, own_ids)
+        former_addresses = sorted(addresses - {address})
+        if former_addresses:
+            print(
+                f"Old members that run or return at {', '.join(former_addresses)} will be stopped."
+            )
 
         settings = Settings(
             cluster_id=founding.id_of(cluster),
-            founded_at=max(now, old.founded_at + 1),
+            founded_at=max(now, old_settings.founded_at + 1),
             addresses=[address],
             console_address=address,
             backup=backup,
-            server_variables=old.server_variables,
-            former_addresses=others,
+            server_variables=old_settings.server_variables,
+            former_addresses=former_addresses,
         )
         state = State(authorities, settings, name, address, request.command)
         check = partial(_check_still_no_quorum, authorities, sorted(addresses))
@@ -204,10 +223,10 @@ def _check_still_no_quorum(authorities: Authorities, addresses: Sequence[str]) -
 
 
 def _continued_backup(
-    machine: Machine, old: Settings, url: str, cluster_ids: set[int]
+    machine: Machine, old_settings: Settings, url: str, cluster_ids: set[int]
 ) -> dict[str, str]:
     """Return the variables of the restored cluster's backup."""
-    backup = backups.chosen_backup(machine, old.backup, url, cluster_ids)
+    backup = backups.chosen_backup(machine, old_settings.backup, url, cluster_ids)
     if not backup:
         return backup
     periods = backups.catalog_of(backup).periods

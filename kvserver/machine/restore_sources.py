@@ -1,5 +1,5 @@
-"""Builds a data directory from a backup, a snapshot file or another data directory. That reads and
-verifies all data that the restored member will have."""
+"""Builds the data directory for `keydeck restore`, from a continuous backup, a snapshot file or
+another data directory. All restored data is read, so damage is found before the user confirms."""
 
 from __future__ import annotations
 
@@ -61,8 +61,9 @@ def build(
 ) -> Contents:
     """Restore `source` into the new data directory `target`, and return a summary of the data.
 
-    `backup` has the variables of the cluster's backup, and `now` is a Unix time. Raises
-    `CommandFailed`, a `KeydeckError` for damaged data, or `OSError`."""
+    `backup` has the variables of the cluster's backup. `now` is the Unix time from which the new
+    revision is computed. Raises `CommandFailed` if `source` is missing or invalid, `KeydeckError`
+    if the data is damaged, and `OSError` if a file operation fails."""
     bump = ClockBump(now)
     with _opened(source, backup, target.parent) as (path, description, warnings):
         with progress_bar(counts_bytes=True) as update:
@@ -102,7 +103,7 @@ def _opened(
         description = f"the state of {time_text(moment.time)} in {moment.target.url}"
         with snapshot_file(moment, drops_history=True) as (path, restored):
             yield path, description, list(restored.notes)
-    elif source != Source(location):
+    elif source != Source(location):  # a moment was chosen
         raise CommandFailed(
             f"--at, --rev and --timeline need a continuous backup, but {location} is a snapshot "
             "or a data directory"

@@ -1,4 +1,9 @@
-"""Configures and starts the member, the console and the backup."""
+"""Configures and starts a machine's systemd services, for `keydeck init`, `join`, `restore` and
+`refresh`.
+
+Every machine runs a member. One machine, the "console machine", also runs the console and the
+backup. Each service reads its variables from a file in /etc/keydeck, such as `server.env`.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +110,7 @@ def configure_clients(machine: Machine) -> list[str]:
     if _set_with_credentials(machine, "console", console):
         changed.append(CONSOLE)
     if settings.backup:
+        # The value "" removes the variables that the cluster's settings no longer have.
         backup = dict.fromkeys(backups.shared_variables(machine.variables("backup")), "")
         backup |= settings.backup
         backup |= client_variables(machine.etc, "backup", endpoints)
@@ -183,7 +189,7 @@ def install(machine: Machine, state: State) -> Step:
 
 
 def start(machine: Machine, unit: str) -> None:
-    """Start a service, and wait until it is ready. Raises `CommandFailed` with its log."""
+    """Start a service, and wait until it is ready. Raises `CommandFailed` if the service exits."""
     machine.system.start(unit)
     while not machine.system.is_ready(unit):
         check_alive(machine, unit)  # systemd ends a start that takes too long
@@ -208,7 +214,8 @@ def console_machine_steps(machine: Machine, backup: Mapping[str, str]) -> list[S
 
 
 def _wait_for_previous_writer(backup: Mapping[str, str]) -> None:
-    """Wait until a replaced machine has stopped its backup, which its next `refresh` does."""
+    """Wait until the replaced machine stops writing to the backup. The next run of `keydeck
+    refresh` on that machine stops its backup service."""
 
     def check() -> None:
         if backups.is_being_recorded(backup):

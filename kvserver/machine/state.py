@@ -1,4 +1,9 @@
-"""The cluster's shared settings, invitations, and a machine's state. All are stored as JSON."""
+"""The JSON records that `keydeck init`, `join` and `restore` work with.
+
+- `Settings` are shared by all machines, through a key in the cluster.
+- An `Invitation` is the output of `keydeck invite`, with which a new machine joins.
+- `State` is one machine's file /etc/keydeck/machine.json.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +24,8 @@ SETTINGS_KEY = "/keydeck/settings"
 
 @dataclass(frozen=True, slots=True)
 class Authorities:
-    """The cluster's two CAs, which outlast restores. Members accept Raft messages from every
-    certificate of the peer CA, so clients have a separate CA."""
+    """The cluster's two certificate authorities (CAs); a restore keeps them. Clients have a
+    separate CA, because members accept Raft messages from any holder of a peer certificate."""
 
     client: KeyPair
     peer: KeyPair
@@ -110,7 +115,8 @@ def to_json(record: Invitation | State) -> str:
 
 
 def parse_invitation(text: str) -> Invitation:
-    """Parse the output of `keydeck invite`. Raises `CommandFailed`."""
+    """Parse the output of `keydeck invite`. Raises `CommandFailed` if it is empty, damaged or from
+    a newer Keydeck."""
     if not text.strip():
         raise CommandFailed("the invitation is empty: check that `keydeck invite` has succeeded")
     try:
@@ -122,7 +128,8 @@ def parse_invitation(text: str) -> Invitation:
 
 
 def parse_state(text: str, path: str) -> State:
-    """Parse the content of the file at `path`. Raises `CommandFailed`."""
+    """Parse `text`, the content of the state file at `path`. Raises `CommandFailed` if it is
+    damaged or from a newer Keydeck."""
     try:
         return State(**_fields(text))
     except (ValueError, TypeError, LookupError, AttributeError):

@@ -1,4 +1,5 @@
-"""The steps of a command, and waiting for their results."""
+"""Commands such as `keydeck init` first plan their changes as a list of steps. This module runs the
+steps, or prints them for `--dry-run`, and retries temporary failures."""
 
 from __future__ import annotations
 
@@ -12,7 +13,8 @@ from kvserver.tools.cli.arguments import CommandFailed
 T = TypeVar("T")
 POLL_SECONDS = 0.5
 SETTLE_SECONDS = 20.0
-"""The time that a cluster gets to elect a leader, notice a dead member, or trust a new one."""
+"""How long `retry` waits by default. A cluster needs time to elect a leader, to notice a dead
+member, or to accept the next membership change."""
 
 
 class Step(NamedTuple):

@@ -1,4 +1,5 @@
-"""The operations that need root or systemd. Tests replace them."""
+"""The calls to the operating system that `keydeck init` and the related commands make: systemd,
+file owners and the network. They are in one class so that tests can replace them."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ from kvserver.tools.cli.arguments import CommandFailed, os_reason
 PROGRAMS = Path(sysconfig.get_path("scripts"))
 """The directory with this installation's commands."""
 HIDDEN_DIRECTORIES = ("/home", "/root", "/tmp", "/var/tmp")
-"""The units hide these from the services."""
+"""Directories that the services can't see, because of the sandbox settings in their units."""
 
 
 class System:
@@ -32,7 +33,8 @@ class System:
     root = Path("/")
 
     def check(self) -> None:
-        """Fail unless this process can set up services that run this installation."""
+        """Raise `CommandFailed` unless this process is root, systemd is running, and the services
+        can read Keydeck's installation."""
         if os.geteuid() != 0:
             raise CommandFailed("this command needs root: run it with sudo")
         if not os.path.isdir("/run/systemd/system"):
@@ -58,7 +60,8 @@ class System:
         return SystemClock.wall()
 
     def run(self, *command: str | Path, variables: Mapping[str, str] | None = None) -> str:
-        """Run a program with additional environment variables, and return its output."""
+        """Run a program with additional environment `variables`, and return its output. Raises
+        `CommandFailed` if the exit code isn't 0."""
         done = subprocess.run(
             command,
             env={**os.environ, **(variables or {})},
@@ -127,7 +130,8 @@ class System:
         return addresses
 
     def address_towards(self, other: str) -> str:
-        """Return the address from which this machine connects to another. Sends nothing."""
+        """Return the local address from which this machine would connect to the address `other`. No
+        packet is sent. Raises `CommandFailed` if there is no route."""
         with socket.socket(_family(other), socket.SOCK_DGRAM) as probe:
             try:
                 probe.connect((other, PEER_PORT))
