@@ -3,8 +3,8 @@
 `observer.py` reads a cluster's state, `plan.py` chooses the next step, and `reconciler.py` carries
 it out. `backups.py` and `restores.py` run their work in pods (`tasks.py`).
 
-- Progress is stored in Kubernetes. Only the evidence of a lost quorum (`outage.py`) is kept in
-  memory, because that observation must be uninterrupted.
+- Progress is stored in Kubernetes. Only the duration of a lost quorum (`outage.py`) is kept in
+  memory, because it counts only while one operator observes the cluster without interruption.
 - The cluster's member list decides who is a member. Labels on volumes record the operator's
   actions. If the list and the labels disagree, the operator only restarts pods.
 - The operator never deletes a member's data.

@@ -1,4 +1,12 @@
-"""Takes the backups that EtcdBackup objects and schedules ask for (spec/operator.md R11)."""
+"""Takes the backups that EtcdBackup objects and schedules ask for (spec/operator.md R11).
+
+An EtcdBackup is a request for one snapshot. A pod (a "task", see `tasks.py`) saves the snapshot to
+the backup's target, which is a volume or an S3 bucket.
+
+If an EtcdCluster has a cron schedule in `spec.backup`, the operator creates the EtcdBackups itself.
+The backup for the schedule's most recent time is "due" until the next time arrives. The retention
+limit, `spec.backup.keep`, is the number of scheduled snapshots that are kept.
+"""
 
 from __future__ import annotations
 
@@ -79,8 +87,9 @@ def _check_scheduled(
     metadata = backup["metadata"]
     cluster_id = metadata["labels"][SCHEDULED]
     status = cluster["status"]
-    # Refuse a backup that is no longer due. A copy of an old EtcdBackup has no status, so it looks
-    # new. If it ran, the retention limit would delete an older snapshot.
+    # Refuse a backup that is no longer due. If an old EtcdBackup is copied, the copy has no status
+    # and looks new. Running the copy would add a snapshot, and the retention limit would then
+    # delete an older snapshot. Names end with the due time, so older names sort first.
     created = datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
     due = (
         _due_backup_name(spec.name, cluster_id, spec.backup.schedule, created)
@@ -102,7 +111,8 @@ def _check_scheduled(
 
 
 def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Task:
-    """Return the task that saves a snapshot, if possible of a follower."""
+    """Return the task that saves the snapshot for an EtcdBackup. The task prefers a follower to the
+    leader. `status` is the EtcdCluster's status."""
     directory = f"manual/{backup['metadata']['name']}"
     keep = 0
     target = backup["spec"]["target"]
@@ -210,8 +220,10 @@ def last_due(schedule: str, now: float) -> tuple[datetime, datetime]:
 
 
 def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
-    """Explain why none of `backups` (newest first) was completed within the last two periods of the
-    schedule. Return "" if one was."""
+    """Return a warning if the last completed backup is too old, otherwise "".
+
+    A backup is too old if the cron `schedule` has matched twice since it was completed. `backups`
+    must be sorted newest first."""
     try:
         _, before_last = last_due(schedule, now)
     except Refused as error:
@@ -221,7 +233,7 @@ def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
         is_complete = status.get("phase") == COMPLETED
         if is_complete and datetime.fromisoformat(status["completed"]) >= before_last:
             return ""
-    text = "No backup was completed in the last two periods"
+    text = "No backup was completed in the last two periods of the schedule"
     if not statuses:
         return text
     newest_name, newest_status = statuses[0]
@@ -242,7 +254,7 @@ def target_problem(objects: Objects, target: Mapping[str, Any], backups: Sequenc
         return ""
     newest = backups[0].metadata.name
     return (
-        "The target is newer than the last backup, so it may contain no backup. "
+        "spec.backup.target is newer than the last backup, so it may contain no backup. "
         f"To back up again, delete EtcdBackup {newest}"
     )
 

@@ -1,7 +1,8 @@
-"""Issues each cluster's two CAs and its certificates (spec/operator.md R10).
+"""Issues each cluster's certificates, and stores them in Secrets (spec/operator.md R10).
 
-Members accept Raft messages from every certificate of the peer CA, without authentication, so
-clients have another CA.
+A cluster has two certificate authorities (CAs): one for peers and one for clients. A member accepts
+Raft messages from any holder of a peer certificate, so with a single CA, every client could act as
+a member.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Compares a member's PersistentVolumeClaim with the spec. Pure functions."""
+"""Compares a member's PersistentVolumeClaim with the spec. Pure functions.
+
+A claim is "outdated" if the spec now asks for a volume that the claim can't provide, for example a
+larger volume or another storage class.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ def _has_other_storage(spec: ClusterSpec, claim: Any) -> bool:
     if requested_bytes > wanted_bytes and not claim.spec.volumeName:
         return True
     if spec.storage_class is None:
+        # The spec asks for the default class. A claim for an explicit class doesn't match.
         return NAMED_CLASS in (claim.metadata.annotations or {})
     return bool(claim.spec.storageClassName != spec.storage_class)
 

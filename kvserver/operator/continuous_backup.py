@@ -1,4 +1,8 @@
-"""Runs `kvctl backup run` in a pod for each cluster that has `spec.continuousBackup`."""
+"""Runs `kvctl backup run` in a pod for each cluster that has `spec.continuousBackup`.
+
+The pod is ready only while the backup is up to date, so the operator uses the pod's readiness as
+the backup's health. The pod is replaced when its settings or its Secrets change.
+"""
 
 from __future__ import annotations
 
@@ -80,8 +84,10 @@ def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
 
 
 def _endpoint(spec: ClusterSpec) -> str:
-    """Return the client Service's URL without a namespace, so that a copy of the pod in another
-    namespace can't reach this cluster and compete for its backup."""
+    """Return the URL of the cluster's client Service.
+
+    The host name omits the namespace. Otherwise, a copy of the backup pod in another namespace
+    would back up this cluster too, and compete with the original pod."""
     return f"{spec.scheme}://{spec.name}-client:{CLIENT_PORT}"
 
 

@@ -37,11 +37,12 @@ from kvserver.platform.clock import Clock
 
 RETRY_SECONDS = 3.0
 BACKUP_SECONDS = 5.0
+"""How often a namespace's backups and restores are reconciled if no event arrives."""
 LIST_SECONDS = 30.0
 """How often the EtcdClusters are listed, in case their watch has missed a change."""
 CLUSTERS = Gauge("keydeck_operator_clusters", "EtcdClusters that the operator looks after")
 
-Key = tuple[str, str]
+ClusterKey = tuple[str, str]
 """The namespace and name of an EtcdCluster."""
 
 
@@ -54,7 +55,7 @@ class Controller:
         self._clock = clock
         self._log = log
         self._lock = threading.Lock()
-        self._loops: dict[Key, ClusterLoop] = {}
+        self._loops: dict[ClusterKey, ClusterLoop] = {}
         self._namespaces: dict[str, NamespaceLoop] = {}
 
     def run(self, namespaces: Sequence[str], stopped: threading.Event) -> None:
@@ -131,6 +132,7 @@ class Controller:
             loop.wake()
 
     def deleted(self, namespace: str, name: str) -> None:
+        """Stop the thread of a deleted EtcdCluster."""
         with self._lock:
             loop = self._loops.pop((namespace, name), None)
             CLUSTERS.set(len(self._loops))
@@ -138,6 +140,7 @@ class Controller:
             loop.stop()
 
     def backups_changed(self, namespace: str) -> None:
+        """Wake the thread for the namespace's backups and restores; start it first if necessary."""
         with self._lock:
             loop = self._namespaces.get(namespace)
             if loop is None:
@@ -299,8 +302,9 @@ class NamespaceLoop(Loop):
                     self._objects.set_status(type(resource), resource.metadata.name, status)
 
     def _advance(self, request: Any, step: Callable[[Objects, Any, str], Manifest]) -> None:
-        """Take the next step of a backup or restore and update its status. The pod of a failed
-        request is kept for its log."""
+        """Call `step` for an unfinished EtcdBackup or EtcdRestore (`request`), and store the result
+        in the request's status. If the request fails, its pod is kept so that the user can read the
+        log."""
         if phase_of(request) in (COMPLETED, FAILED) or request.metadata.deletionTimestamp:
             return
         try:

@@ -1,5 +1,8 @@
-"""Finds out which server an image contains, and whether a cluster can change to it
-(spec/operator.md R8). An image's name doesn't prove its content, so a pod runs `etcd --version`."""
+"""Checks a new container image before the members change to it (spec/operator.md R8).
+
+An image's name doesn't prove which server and version it contains. So the operator runs `etcd
+--version` in a temporary pod; both Keydeck's and etcd's images have that command.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from kvserver.platform.clock import Clock
 
 _VERSION = re.compile(r"^etcd Version: 3\.(?P<minor>\d+)\.", re.MULTILINE)
 MINOR_MIN = 5
+"""The oldest supported minor version of etcd 3."""
 RESOURCES = {
     "limits": {"cpu": "1", "memory": "256Mi"},
     "requests": {"cpu": "10m", "memory": "64Mi"},
@@ -57,7 +61,10 @@ class ImageCheck:
         self._outputs: dict[str, str] = {}
 
     def check(self, spec: ClusterSpec, cluster_version: str) -> Image:
-        """Advance the check of `spec.image`, and return what is known so far."""
+        """Take the next step of the check of `spec.image`, without waiting for the pod.
+
+        The result has no `program` until the pod has printed a supported version. `cluster_version`
+        is the lowest version among the members, or "" if that is unknown."""
         try:
             problem = "" if spec.image in self._outputs else self._advance(spec)
         except (ApiError, Refused) as error:

@@ -51,15 +51,15 @@ class LeaderLease:
                 return False
         return not stopped.is_set()
 
-    def keep_renewing(self, stopped: threading.Event, lost: Callable[[], None]) -> None:
+    def keep_renewing(self, stopped: threading.Event, on_lost: Callable[[], None]) -> None:
         """Renew the Lease until `stopped` is set. If the renewals fail for half of the Lease's
-        duration, call `lost` and return."""
+        duration, call `on_lost` and return."""
         renewed = self._clock.monotonic()
         while not stopped.wait(self._renew_seconds):
             if self._try_acquire_or_renew():
                 renewed = self._clock.monotonic()
             elif self._clock.monotonic() - renewed > self._lease_seconds / 2:
-                lost()
+                on_lost()
                 return
 
     def release(self) -> None:

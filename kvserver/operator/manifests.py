@@ -1,4 +1,9 @@
-"""Creates the Kubernetes objects of a cluster from its spec. Pure functions."""
+"""Builds the manifests of a cluster's Kubernetes objects from its spec. Pure functions.
+
+Each member has a pod and a "volume" (a PersistentVolumeClaim), both with the member's name. A
+"task" is a pod that isn't a member, such as a backup. The operator stores its progress in the
+labels and annotations that are defined below.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +31,9 @@ RETIRED = "keydeck.dev/retired"
 REMOVED = "removed"
 """The value of the label `RETIRED` after the operator has removed the volume's member."""
 FORMER = "keydeck.dev/former-member"
-"""The label of a volume whose member has left the cluster. Such a volume stays retired even without
-the label `RETIRED`, because former members could form the old cluster again."""
+"""The label of a volume whose member has left the cluster. The operator doesn't use such a volume
+again, even if a user removes the label `RETIRED`: former members could form the old cluster
+again."""
 RECOVERING = "keydeck.dev/recovering"
 """The label for the volume from which a cluster is being recovered."""
 VOTER = "keydeck.dev/voter"
@@ -65,10 +71,12 @@ CLIENT_PORT = 2379
 PEER_PORT = 2380
 METRICS_PORT = 2381
 FAULT_TOLERANT_MIN = 3
+"""The fewest voters with which a cluster survives the failure of one voter."""
 SERVER = "etcd"
 """The name of the server's container. Admission webhooks can add containers, so it may not be the
 pod's first container."""
 PLACEHOLDER = "member"
+"""The member name in a pod manifest that isn't for a particular member."""
 NAMESPACE_VARIABLE: Manifest = {
     "name": "NAMESPACE",
     "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}},
@@ -77,7 +85,7 @@ CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartOptions:
     """The options with which a member's pod is started. The defaults restart a member from its
     existing data. A member without data needs `peers` or `is_new_cluster`."""
 
@@ -91,7 +99,7 @@ class Start:
 
 def revision(spec: ClusterSpec) -> str:
     """Return a hash of the pod template: everything that defines a member's pod except its name."""
-    template = pod(spec, PLACEHOLDER, Start(), "")
+    template = pod(spec, PLACEHOLDER, StartOptions(), "")
     return hashlib.sha256(json.dumps(template, sort_keys=True).encode()).hexdigest()[:10]
 
 
@@ -114,7 +122,9 @@ def volume(spec: ClusterSpec, name: str) -> Manifest:
     }
 
 
-def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> Manifest:
+def pod(spec: ClusterSpec, name: str, start: StartOptions, template_revision: str) -> Manifest:
+    """Return the manifest of the pod of member `name`. `template_revision` is the hash from
+    `revision`, which is stored in the annotation `REVISION`."""
     template = spec.pod_template
     metadata = _meta(spec, name)
     metadata["labels"] = {**template.get("labels", {}), **metadata["labels"]}
@@ -123,7 +133,8 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
         **initial_annotations(spec, name, start),
         REVISION: template_revision,
     }
-    # `revision` passes "" to leave these annotations out of its hash: they don't justify a restart.
+    # `revision()` calls this function with "". That keeps the next two annotations out of the hash,
+    # so that they never cause a restart.
     if template_revision:
         metadata["annotations"][IMAGE] = spec.image
         metadata["annotations"]["kubectl.kubernetes.io/default-container"] = SERVER
@@ -163,11 +174,11 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     }
 
 
-def initial_annotations(spec: ClusterSpec, name: str, start: Start) -> dict[str, str]:
+def initial_annotations(spec: ClusterSpec, name: str, start: StartOptions) -> dict[str, str]:
     """Return the annotations that decide what a member does if it starts without data.
 
-    With a default `Start`, they tell the member to join an existing cluster, but name no peers. The
-    member then fails to start, as intended."""
+    With the default `StartOptions`, the member must join an existing cluster, but gets no peers. So
+    a member that has lost its data fails to start, instead of voting with an empty log."""
     urls = (f"{member}={spec.peer_url(member)}" for member in sorted({name, *start.peers}))
     state = "new" if start.is_new_cluster else "existing"
     return {INITIAL_CLUSTER: ",".join(urls), INITIAL_STATE: state}
@@ -225,16 +236,16 @@ def task_placement(spec: ClusterSpec) -> Manifest:
 
 def _placement(spec: ClusterSpec) -> Manifest:
     """Return the fields of `podTemplate` that are copied into a member's pod."""
-    other = ("labels", "annotations", "resources")
-    fields = {key: value for key, value in spec.pod_template.items() if key not in other}
+    not_copied = ("labels", "annotations", "resources")
+    fields = {key: value for key, value in spec.pod_template.items() if key not in not_copied}
     return {"securityContext": POD_SECURITY, **_excluding_task_pods(fields)}
 
 
 def _excluding_task_pods(rules: Any) -> Any:
     """Return a copy of scheduling rules whose selectors exclude the pods of tasks.
 
-    These pods have the template's labels too. A member's anti-affinity would therefore keep them
-    off the member's node."""
+    Task pods get the labels of `podTemplate`, as members do. Without the exclusion, a rule that
+    keeps members apart would also keep task pods off the members' nodes."""
     if isinstance(rules, list):
         return [_excluding_task_pods(rule) for rule in rules]
     if not isinstance(rules, dict):
@@ -266,9 +277,10 @@ CONTAINER_SECURITY: Manifest = {
 def data_directory(member: str, namespace: str = "$(NAMESPACE)") -> str:
     """Return the path of a member's data. By default, the kubelet fills in the pod's namespace.
 
-    The path contains the name, so a member that gets another member's disk finds no data. It also
-    contains the namespace, so a pod that was copied to another namespace with its volume finds no
-    data either. That copy would otherwise vote in the original cluster (spec/operator.md R4)."""
+    The path makes sure that a pod finds no data on the wrong disk (spec/operator.md R4):
+    - It contains the member's name, in case the pod gets another member's disk.
+    - It contains the namespace, in case the pod and its volume are copied to another namespace.
+      With the data, the copy would vote in the original cluster."""
     return f"{DATA}/{member}.{namespace}"
 
 
@@ -287,7 +299,7 @@ def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> 
     }
 
 
-def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
+def _server(spec: ClusterSpec, name: str, start: StartOptions) -> Manifest:
     flags = {
         **spec.options,
         "name": name,
@@ -389,8 +401,8 @@ def shared_objects(spec: ClusterSpec, voters: int, selected: Iterable[str]) -> l
         "selector": {CLUSTER: spec.name, VOTER: "true"},
         "ports": [_port("client", CLIENT_PORT)],
     }
-    # Allow no eviction while a cluster has fewer than three voters only temporarily. A cluster that
-    # is meant to stay that small allows one eviction, so that its nodes can be drained.
+    # Allow no eviction while a cluster is still growing to three voters. If the spec asks for fewer
+    # than three, allow one eviction, so that the nodes can be drained.
     is_growing = voters < FAULT_TOLERANT_MIN <= spec.replicas
     budget = {
         "minAvailable": voters if is_growing else max(voters - 1, 0),

@@ -33,8 +33,8 @@ class Report:
     def version(self, last: str) -> str:
         """Return the lowest version among the members, which determines the allowed images.
 
-        `last` is the previous result. It counts too if a member doesn't respond, because that
-        member may still run this version."""
+        `last` is the previous result of this method, or "". A member that doesn't respond is
+        assumed to still run that version."""
         versions = [status.version for status in self.statuses]
         if last and len(versions) < len(self.health.rows):
             versions.append(last)

@@ -37,7 +37,9 @@ FORBIDDEN = 403
 NOT_FOUND = 404
 CONFLICT = 409
 TOO_MANY_REQUESTS = 429
-INVALID = (400, 422)
+BAD_REQUEST = 400
+UNPROCESSABLE = 422
+INVALID = (BAD_REQUEST, UNPROCESSABLE)
 APPLY_ATTEMPTS = 5
 
 
@@ -65,9 +67,9 @@ class Objects:
     def _of_cluster(self, spec: ClusterSpec, kind: Any) -> dict[str, Any]:
         """Return a cluster's objects of one kind, by name.
 
-        Objects of an earlier EtcdCluster with the same name are omitted, because Kubernetes is
-        about to delete them. That cluster's terminating pods are included, because such a pod can
-        keep its name and volume for a long time."""
+        If the EtcdCluster was deleted and created again, the old cluster's objects are omitted,
+        because Kubernetes is about to delete them. Terminating pods are the exception: such a pod
+        can occupy a member's name and volume for a long time."""
         return {
             resource.metadata.name: resource
             for resource in self.list(kind, {CLUSTER: spec.name, **MANAGED})
@@ -151,10 +153,11 @@ class Objects:
                     raise
 
     def _check_adoption(self, existing: Any, owner: Mapping[str, Any]) -> None:
-        """Raise `Refused` if `owner` is a new owner of the object `existing`, and has been deleted.
+        """Raise `Refused` if a deleted EtcdCluster (`owner`) would become the owner of `existing`.
 
-        This happens after `kubectl delete --cascade=orphan`. If the object got that owner again,
-        Kubernetes would delete the object."""
+        `kubectl delete --cascade=orphan` keeps a cluster's objects by removing their owner
+        reference. If the operator added the reference again, Kubernetes would delete the
+        objects."""
         if owner["uid"] not in _cluster_owners(existing):
             metadata = (self.find(EtcdCluster, owner["name"]) or {}).get("metadata", {})
             if metadata.get("uid") != owner["uid"] or metadata.get("deletionTimestamp"):
@@ -244,7 +247,7 @@ def _resource(manifest: Manifest) -> Any:
         return from_dict(manifest)
     except ValueError as error:
         message = f"{manifest['kind']} {manifest['metadata']['name']} is invalid: {error}"
-        raise ApiError(status=Status(code=INVALID[0], message=message)) from None
+        raise ApiError(status=Status(code=BAD_REQUEST, message=message)) from None
 
 
 def labels_of(resource: Any) -> Mapping[str, str]:

@@ -1,4 +1,9 @@
-"""Observes one EtcdCluster: its Kubernetes objects, its members and its image."""
+"""Observes one EtcdCluster: its Kubernetes objects, its members and its image.
+
+The result is the `ClusterState` from which `plan.py` chooses the next step. It has two views of the
+cluster, which can differ: the "members" are the entries of the cluster's member list, and the
+"instances" are the pods and volumes in Kubernetes, grouped by member name.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ class ClusterObserver:
         self._image_check = ImageCheck(objects, clock)
         self._lost_since: Mapping[str, float] = {}
         self._members_key: object = None
+        """The values for which `members` was created. If they change, the client is replaced."""
         self.members: Members | None = None
 
     def close(self) -> None:
@@ -66,26 +72,27 @@ class ClusterObserver:
             self.members.close()
         self.members = None
 
-    def observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> ObservedCluster:
-        """Observe the cluster, whose previous status is `last`. Raises lightkube's `ApiError`."""
+    def observe(self, spec: ClusterSpec, last_status: Mapping[str, Any]) -> ObservedCluster:
+        """Observe the cluster. `last_status` is the EtcdCluster's stored status. Raises lightkube's
+        `ApiError` if a Kubernetes request fails."""
         pods = self._objects.pods(spec)
         volumes = self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
         all_instances = instances(spec, pods, volumes, stranded, self._clock.wall())
-        health, report, problem = self._diagnose(spec, pods, all_instances, last)
+        health, report, problem = self._diagnose(spec, pods, all_instances, last_status)
         password = root_password.wanted(self._objects, spec)
         is_new_password = False
         if password and report:
             is_new_password = root_password.is_new(self._objects, spec, report.cluster_id, password)
         now = self._clock.wall()
-        since = unhealthy_since(last)
+        since = unhealthy_since(last_status)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
-        is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, all_instances))
+        is_formed = bool(last_status.get("formed")) or any(map(_has_cluster_data, all_instances))
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
         foreign_url = _foreign_peer_url(spec, all_instances, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
-        alarmed = {alarm.member_id for alarm in health.alarms}
+        ids_with_alarms = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         with_leader = {member.name for member in members if report and member.leader}
         may_have_other_leader = len(ready) > 1 and not ready <= with_leader
@@ -96,7 +103,7 @@ class ClusterObserver:
             now=now,
             replicas=spec.replicas,
             revision=manifests.revision(spec),
-            image=self._image(spec, all_instances, report, last),
+            image=self._image(spec, all_instances, report, last_status),
             new_name=f"{spec.name}-{_new_suffix()}",
             is_formed=is_formed,
             instances=all_instances,
@@ -108,8 +115,8 @@ class ClusterObserver:
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
             is_paused=spec.is_paused,
-            last_disagreement=condition_message(last, "Split"),
-            stale_alarms=tuple(sorted(alarmed - known_ids)),
+            last_disagreement=condition_message(last_status, "Split"),
+            stale_alarms=tuple(sorted(ids_with_alarms - known_ids)),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
             missing_secret=root_password.problem(spec, password),
@@ -128,7 +135,7 @@ class ClusterObserver:
             return False
         pods = self._objects.pods(spec)
         volumes = self._objects.volumes(spec)
-        return _facts_to_recheck(pods, volumes) == _facts_to_recheck(
+        return _state_to_recheck(pods, volumes) == _state_to_recheck(
             observed.pods, observed.volumes
         )
 
@@ -137,7 +144,7 @@ class ClusterObserver:
         spec: ClusterSpec,
         pods: Mapping[str, Pod],
         all_instances: Sequence[Instance],
-        last: Mapping[str, Any],
+        last_status: Mapping[str, Any],
     ) -> tuple[Health, Report | None, str]:
         """Query the members, and return their health, a `Report` and an error message.
 
@@ -145,7 +152,7 @@ class ClusterObserver:
         operator lacks its certificate or the members refuse its requests."""
         current = [instance for instance in all_instances if not instance.is_retired]
         names = (instance.name for instance in current if instance.has_joined or instance.pod)
-        known = known_members(spec, last, names)
+        known = known_members(spec, last_status, names)
         endpoints: dict[str, Endpoint] = {}
         for instance in current:
             if instance.pod is None or instance.pod.has_ended:
@@ -176,7 +183,7 @@ class ClusterObserver:
         spec: ClusterSpec,
         all_instances: Sequence[Instance],
         report: Report | None,
-        last: Mapping[str, Any],
+        last_status: Mapping[str, Any],
     ) -> Image:
         is_new = any(instance.had_other_image(spec.image) for instance in all_instances)
         if spec.is_paused:
@@ -184,7 +191,7 @@ class ClusterObserver:
         if not is_new:
             self._image_check.cancel(spec)
             return Image(spec.image, is_new)
-        version = last.get("version", "")
+        version = last_status.get("version", "")
         return self._image_check.check(spec, report.version(version) if report else version)
 
     def _is_stranded(self, pod: Pod, volume: Any) -> bool:
@@ -195,7 +202,7 @@ class ClusterObserver:
         return bool(node) and self._objects.is_node_gone(node)
 
 
-def _facts_to_recheck(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
+def _state_to_recheck(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
     """Return the facts that must not change between an observation and its step."""
     return (
         {name: (pod.metadata.uid, is_ready(pod)) for name, pod in pods.items()},
@@ -210,16 +217,17 @@ def _has_cluster_data(instance: Instance) -> bool:
     """Whether a member has joined and still has its data. A deleted volume counts for as long as
     the member's pod keeps running on it."""
     pod = instance.pod
-    runs = pod is not None and not (
+    is_running = pod is not None and not (
         pod.is_terminating or pod.may_start_empty or instance.is_retired
     )
-    return instance.has_joined and (instance.has_volume or runs)
+    return instance.has_joined and (instance.has_volume or is_running)
 
 
 def _foreign_peer_url(
     spec: ClusterSpec, all_instances: Sequence[Instance], volumes: Mapping[str, Any]
 ) -> str:
-    """Return a peer URL that a volume records and that doesn't match the spec, or ""."""
+    """Check whether a volume was created for another peer URL than the spec now gives its member,
+    for example in another namespace. Return the volume's URL if so, otherwise ""."""
     for instance in all_instances:
         if instance.has_joined and instance.has_volume and not instance.is_retired:
             url = (volumes[instance.name].metadata.annotations or {}).get(manifests.PEER_URL)

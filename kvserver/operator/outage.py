@@ -1,4 +1,8 @@
-"""Decides when a cluster has lost its quorum (spec/operator.md R7). It does no I/O."""
+"""Decides when a cluster has lost its quorum (spec/operator.md R7). It does no I/O.
+
+A recovery (`spec.recovery`) restarts the cluster from one member's data, and can discard writes. So
+the user must request it for one specific outage, by giving the ID that `Outage` creates.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from kvserver.admin.health.diagnosis import Health
 QUORUM_LOST_SECONDS = 30.0
 """How long a quorum must be missing before it counts as lost, to allow for pod restarts."""
 GAP_SECONDS_MAX = 60.0
-"""The longest time between two observations of the same outage."""
+"""If two observations are further apart than this, the second one starts a new outage."""
 
 
 def shows_no_quorum(health: Health, has_ready_pod: bool) -> bool:

@@ -1,8 +1,18 @@
 """Decides the operator's next action for a cluster, based only on the cluster's observed state
 (spec/operator.md R2).
 
-The functions in `RULES` are tried in order, and the first step that one returns is taken. So only
-one change is in progress at a time, and each function can rely on those before it."""
+The functions in `RULES` are tried in order, and the first step returned is taken. So only one
+change is in progress at a time, and each rule can assume that the earlier rules had nothing to do.
+
+Terms (the fields are in `state.py`):
+- An "instance" is a member's volume and pod. A "retired" volume is kept, but no longer used.
+- A member is "healthy" if it responds to the operator, knows the leader and has no CORRUPT alarm.
+  It is "ready" if its pod passes the readiness probe.
+- A member is "live" if it is healthy or ready. It "works" if it is both, and a majority is healthy.
+- A voter is "lost" if it is unhealthy and must be replaced, for example because its volume is gone.
+- A "revision" is the hash of a pod's image and settings. To "update" a pod is to replace it with a
+  pod that has the spec's revision.
+"""
 
 from __future__ import annotations
 
@@ -130,8 +140,8 @@ def disagreement(state: ClusterState) -> str:
 
 def _different_data_message(state: ClusterState) -> str:
     """Return a message that names the members that stopped because their data differs, or ""."""
-    # Keep the members of the previous message until they are ready or retired, because a restarted
-    # pod shows no error until it exits again.
+    # A restarted pod shows no error until it exits again. So a member that the previous message
+    # named stays in the message until that member is ready or retired.
     _, _, last_names = state.last_disagreement.partition(DATA_DIFFERS)
     named = last_names.split(", ")
     unready = (
@@ -172,7 +182,8 @@ def serving(state: ClusterState) -> set[str]:
     elif disagreement(state):
         names = _majority_group(state)
     elif _update_auth(state) == EnableAuth() and not any(pod.has_clients for pod in pods.values()):
-        names = set()  # as after the restore of data that has no authentication
+        # Keep clients away until authentication is enabled. Restored data may have it disabled.
+        names = set()
     else:
         names = {member.name for member in state.voters if member.is_healthy}
     return {name for name in names if name in pods and not pods[name].may_start_empty}
@@ -250,7 +261,7 @@ def recovery_refusal(state: ClusterState) -> str:
     if not state.outage:
         return "the cluster is not known to have lost its quorum. Remove the field"
     if state.recovery.outage != state.outage:
-        return f"it names another outage than the current one, {state.outage}"
+        return f"it names another outage; the current outage is {state.outage}"
     usable = [
         instance.name
         for instance in state.instances
@@ -333,8 +344,11 @@ def _hold_during_disagreement(state: ClusterState) -> Step | None:
     why = disagreement(state)
     if not why:
         return None
-    no_update = replace(state.image, is_new=True, program="")
-    return _start_pods(replace(state, members=None, image=no_update)) or Wait(why, is_problem=True)
+    # Treat `spec.image` as unchecked, so that no pod is updated during the disagreement.
+    unusable_image = replace(state.image, is_new=True, program="")
+    return _start_pods(replace(state, members=None, image=unusable_image)) or Wait(
+        why, is_problem=True
+    )
 
 
 def _start_pods(state: ClusterState) -> Step | None:
@@ -370,11 +384,13 @@ def _start(
     founds_cluster: bool = False,
     forces_new_cluster: bool = False,
 ) -> StartPod | None:
-    """Return the step that starts a pod. A member keeps its image until its pod is updated and
-    `spec.image` is usable. Return None if its image is unknown (spec/operator.md R8)."""
+    """Return the step that starts a member's pod, or None if no image can be chosen yet.
+
+    The pod gets `spec.image` if that image is usable and the member is new or being updated.
+    Otherwise, the member keeps its last image (spec/operator.md R8)."""
     new = state.image
-    is_due = not instance.settings or instance.image in ("", SEVERAL_IMAGES)
-    if (is_due and new.is_usable) or (instance.image == SEVERAL_IMAGES and new.program):
+    wants_spec_image = not instance.settings or instance.image in ("", SEVERAL_IMAGES)
+    if (wants_spec_image and new.is_usable) or (instance.image == SEVERAL_IMAGES and new.program):
         converts = new.program == "etcd" and instance.had_other_image(new.name)
         return StartPod(instance.name, new.name, converts, founds_cluster, forces_new_cluster)
     previous = {other.image for other in state.instances if not other.is_retired}
@@ -406,11 +422,10 @@ def _is_live(state: ClusterState, name: str) -> bool:
 
 
 def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
-    """Whether to give the spec's settings to a member that fails either its readiness probe or the
-    operator's calls, but not both.
+    """Whether to update the pod of a member that is ready or healthy, but doesn't work.
 
-    If the member's current settings have worked before, the fault may be the operator's. The member
-    is then updated only while all other voters work."""
+    The quorum may depend on such a member. If its current settings have worked before, the fault
+    may be on the operator's side, so the pod is updated only while all other voters work."""
     if not is_failing(state, instance):
         return False
     if instance.ready_revision == pod.revision:
@@ -445,10 +460,12 @@ def _is_only_failing_voter(state: ClusterState, name: str, pod: Pod) -> bool:
 
 
 def _may_update_unready(state: ClusterState, pod: Pod) -> bool:
-    """Whether to give the spec's settings to an unready pod (spec/operator.md R8).
+    """Whether to update the pod of a member that is neither ready nor healthy (spec/operator.md
+    R8).
 
-    If the pod's settings have worked before and the spec's settings haven't, only failing pods are
-    updated, and only as many as are needed to test the new settings."""
+    An update is risky if the pod's settings have worked before and the spec's settings haven't. In
+    that case, a pod is updated only if it reports a problem, and only until enough pods have the
+    new settings to test them."""
     # Only voters can test the settings, because a learner can't start without a quorum.
     names = {state.recovering.name} if state.recovering else state.known_voters
     voters = [
@@ -518,8 +535,8 @@ def _require_data(state: ClusterState) -> Step | None:
     This happens before the member votes or serves clients."""
     for member in state.members or ():
         instance = state.instance(member.name)
-        is_first = instance and instance.pod and instance.pod.may_start_empty
-        if is_first and member.is_healthy and member.has_caught_up:
+        may_start_empty = instance and instance.pod and instance.pod.may_start_empty
+        if may_start_empty and member.is_healthy and member.has_caught_up:
             return RequireData(member.name)
     return None
 
@@ -637,9 +654,13 @@ def _target_member_count(state: ClusterState) -> int:
 
 
 def _scale(state: ClusterState) -> Step | None:
-    """Return a step that adds or removes a member to reach the requested size. Unhealthy and lost
-    members are removed first, then those with an outdated volume. Among equals, the youngest goes
-    first and the leader last (spec/operator.md R5)."""
+    """Return a step that adds or removes a member to reach the requested size.
+
+    Members are removed in this order (spec/operator.md R5):
+    1. unhealthy members, members that must be replaced, and other members that don't work;
+    2. members with an outdated volume;
+    3. followers, the youngest first;
+    4. the leader."""
     count = len(state.voters)
     if count < _target_member_count(state):
         if not all(member.is_healthy for member in state.voters):
@@ -649,7 +670,7 @@ def _scale(state: ClusterState) -> Step | None:
     if count == state.replicas:
         return None
 
-    def order(member: Member) -> tuple[float, ...]:
+    def removal_order(member: Member) -> tuple[float, ...]:
         instance = state.instance(member.name)
         created = instance.created if instance else 0
         has_outdated_volume = instance is not None and instance.claim.is_outdated
@@ -662,14 +683,14 @@ def _scale(state: ClusterState) -> Step | None:
             -created,
         )
 
-    member = min(state.voters, key=order)
+    member = min(state.voters, key=removal_order)
     updated = set()
     for instance in state.instances:
         has_new_pod = instance.pod and instance.pod.revision == state.revision
         if has_new_pod or _awaits_updated_pod(instance):
             updated.add(instance.name)
-    is_trial = member.name in updated and not state.has_worked(state.revision)
-    if is_trial and not (state.works(member.name) or replacement_reason(state, member)):
+    tests_new_settings = member.name in updated and not state.has_worked(state.revision)
+    if tests_new_settings and not (state.works(member.name) or replacement_reason(state, member)):
         # Keep this member, because otherwise the failing settings would be tried on another member.
         return None
     return _remove(
@@ -734,6 +755,7 @@ def _replace_pods(state: ClusterState) -> Step | None:
 
 
 def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
+    """Return a `Wait` if a voter doesn't work. `purpose` is appended to the message."""
     for member in sorted(state.voters, key=lambda member: member.is_healthy):
         if not state.works(member.name):
             instance = state.instance(member.name)

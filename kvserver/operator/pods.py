@@ -1,5 +1,5 @@
-"""Translates the pods and volumes of a cluster into the facts that the plan needs. Pure
-functions."""
+"""Converts Kubernetes' pods and volumes into the classes of `state.py`, from which the operator
+plans its next step. Also explains to the user why a pod doesn't run. Pure functions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ SIGKILL_EXIT_CODE = 137
 CRASH_LOOP_SECONDS = 60.0
 """How long after a restart the previous exit still explains why a container isn't ready."""
 RESTART_SECONDS_MAX = 120.0
-"""How long a pod may be unready because it or another member restarts."""
+"""How long a pod may be unready before it counts as stuck. This allows for a restart of the pod or
+of another member."""
 NO_DATA = "cannot fetch cluster info from peer urls"
 """The error of Keydeck and etcd if they start without data and can't join a cluster."""
 EMPTY_VOLUME = (
@@ -103,7 +104,8 @@ def pod_state(pod: Any, now: float) -> Pod:
     problem = "" if deadline else pod_problem(pod, now)
     peers = annotations.get(INITIAL_CLUSTER, "")
     state = annotations.get(INITIAL_STATE)
-    may_start_empty = state == "new" or "," in peers
+    has_peers_to_join = "," in peers
+    may_start_empty = state == "new" or has_peers_to_join
     unready = _condition(pod, "Ready", "False")
     if unready and unready.lastTransitionTime:
         since = unready.lastTransitionTime
@@ -206,8 +208,8 @@ def _container_problem(container: Any, now: float) -> str:
 def _last_error(log: str | None) -> str:
     """Return the last error in a container's log, or else the log's last line.
 
-    If that line is indented, return "see its log" instead, because the end of a stack trace or of a
-    usage text explains nothing."""
+    If the last line is indented, return "see its log" instead. Such a line ends a stack trace or a
+    usage text, and explains nothing."""
     lines = (log or "").rstrip().split("\n")
     messages = []
     for line in reversed(lines):

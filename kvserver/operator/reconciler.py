@@ -1,4 +1,12 @@
-"""Observes one EtcdCluster, moves it one step toward its spec, and updates its status."""
+"""Observes one EtcdCluster, moves it one step toward its spec, and updates its status.
+
+`plan.py` chooses the step. This module carries it out, through the Kubernetes API or the cluster's
+own API.
+
+A member's "settings" are its options and its pod template. They are recorded on the member's
+volume, so a restarted pod gets the same settings again, even if the spec has changed. The step
+`UpdatePod` deletes that record, and the next pod then follows the spec.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +37,7 @@ from kvserver.operator.manifests import (
     REMOVED,
     RETIRED,
     VOTER,
-    Start,
+    StartOptions,
 )
 from kvserver.operator.members import name_of
 from kvserver.operator.objects import (
@@ -53,6 +61,8 @@ from kvserver.platform.clock import Clock
 
 BUSY_SECONDS = 1.0
 IDLE_SECONDS = 15.0
+"""The time between reconciliations if a cluster matches its spec; otherwise `BUSY_SECONDS`
+applies."""
 QUOTA_LAG_SECONDS = 30.0
 """How long a ResourceQuota may still count a deleted pod."""
 TEMPORARY_MEMBERSHIP_ERRORS = ("unhealthy cluster", "in sync with leader")
@@ -106,6 +116,7 @@ class Reconciler:
         self._starting_since: dict[str, float] = {}
         """The monotonic time of the first attempt to create each missing pod."""
         self._applied: object = None
+        """The spec, manifests and certificates that were last applied without an error."""
         self._apply_again_at = 0.0
         """The monotonic time at which the operator next re-applies even unchanged manifests."""
 
@@ -118,11 +129,11 @@ class Reconciler:
         Raises lightkube's `ApiError` or `CallFailed`; the caller should then retry.
         """
         spec = ClusterSpec.parse(cluster, self._settings.tools_image)
-        last = cluster.get("status") or {}
+        last_status = cluster.get("status") or {}
         self._errors = []
-        observed = self._observer.observe(spec, last)
+        observed = self._observer.observe(spec, last_status)
         if not spec.is_paused:
-            self._apply_shared_objects(spec, last, observed)
+            self._apply_shared_objects(spec, last_status, observed)
         step = plan(observed.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
         starts_over = isinstance(
@@ -137,7 +148,7 @@ class Reconciler:
         is_idle = type(step) is Step
         if self._errors and is_idle:
             step = Wait(self._errors[0], is_problem=True)
-        self._report(spec, cluster, last, observed, step)
+        self._report(spec, cluster, last_status, observed, step)
         return IDLE_SECONDS if is_idle else BUSY_SECONDS
 
     @contextmanager
@@ -152,22 +163,22 @@ class Reconciler:
     # Shared objects
 
     def _apply_shared_objects(
-        self, spec: ClusterSpec, last: Mapping[str, Any], observed: ObservedCluster
+        self, spec: ClusterSpec, last_status: Mapping[str, Any], observed: ObservedCluster
     ) -> None:
-        """Apply the Services, the disruption budget and the certificates.
+        """Apply the Services, the PodDisruptionBudget and the certificates.
 
-        The budget counts the voters in `last`, the previous status. It therefore rises before a pod
-        gets the voter label, and falls only after a pod has lost that label."""
+        The budget is computed from the voters in the previous status. So the budget rises before a
+        pod gets the label `VOTER`, and falls only after a pod has lost that label."""
         instances = observed.state.instances
-        voters = [member for member in last.get("members", []) if not member.get("learner")]
+        voters = [member for member in last_status.get("members", []) if not member.get("learner")]
         selected = (
             instance.name for instance in instances if instance.pod and instance.pod.has_clients
         )
         shared = manifests.shared_objects(spec, len(voters) or spec.replicas, selected)
         names = [instance.name for instance in instances if not instance.is_retired or instance.pod]
-        needed = identities(spec, names) if spec.has_tls else {}
+        certificates = identities(spec, names) if spec.has_tls else {}
         now = self._clock.monotonic()
-        if (spec, shared, needed) == self._applied and now < self._apply_again_at:
+        if (spec, shared, certificates) == self._applied and now < self._apply_again_at:
             return
         for manifest in shared:
             with self._reporting_errors(spec):
@@ -175,21 +186,23 @@ class Reconciler:
         wall = self._clock.wall()
         seconds = self._settings.certificate_seconds
         with self._reporting_errors(spec):
-            if needed:
+            if certificates:
                 exists = observed.state.is_formed or any(map(address_of, observed.pods.values()))
                 create_authorities(self._objects, spec, wall, is_new=not exists)
-                self._objects.delete_certificates(spec, keep=needed)
-        for name, identity in needed.items():
+                self._objects.delete_certificates(spec, keep=certificates)
+        for name, identity in certificates.items():
             with self._reporting_errors(spec):
                 ensure_certificate(self._objects, spec, name, identity, wall, seconds)
-        self._applied = None if self._errors else (spec, shared, needed)
+        self._applied = None if self._errors else (spec, shared, certificates)
         self._apply_again_at = now + IDLE_SECONDS
 
     # Acting
 
     def _attempt(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> Step:
-        """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
-        status is still updated. A rejected password or pod doesn't delay other steps."""
+        """Execute a step, and return the step to show in the status.
+
+        If the step fails, the result is usually a `Wait` with the error. But if a pod or root's
+        password is rejected, the next possible step is executed and returned instead."""
         try:
             is_restart = isinstance(step, steps.StartPod) and not step.forces_new_cluster
             if not (is_restart or self._observer.is_current(spec, observed)):
@@ -241,7 +254,9 @@ class Reconciler:
             case steps.UpdatePod(name):
                 self._update_pod(spec, observed.state, name)
             case steps.RequireData(name):
-                objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
+                objects.annotate(
+                    Pod, name, manifests.initial_annotations(spec, name, StartOptions())
+                )
             case steps.RetireVolume(name):
                 label(name, {RETIRED: "true", FORMER: "true"})
             case steps.DeleteUnboundClaim(name):
@@ -303,15 +318,17 @@ class Reconciler:
     def _start_pod(
         self, spec: ClusterSpec, observed: ObservedCluster, step: steps.StartPod
     ) -> None:
-        """Create a member's pod with the settings that the member had. If the API server no longer
-        accepts those, use the spec's."""
+        """Create a member's pod with the settings that its volume records. If the API server no
+        longer accepts these settings, use the settings of the spec."""
         name = step.name
         instance = observed.state.instance(step.name)
         assert instance is not None
         peers = []
         if step.joins_cluster:
             peers = [member.name for member in observed.state.members or ()]
-        start = Start(peers, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
+        start = StartOptions(
+            peers, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd
+        )
         current = replace(spec, image=step.image)
         spec = current.with_settings(instance.settings)
         now = self._clock.monotonic()
@@ -324,8 +341,8 @@ class Reconciler:
             if error:
                 raise error  # the volume must not record settings that no pod has had
         image = step.image if instance.image in ("", step.image) else SEVERAL_IMAGES
-        noted = {LAST_IMAGE: image, LAST_SETTINGS: spec.settings}
-        self._objects.annotate(PersistentVolumeClaim, name, noted)
+        annotations = {LAST_IMAGE: image, LAST_SETTINGS: spec.settings}
+        self._objects.annotate(PersistentVolumeClaim, name, annotations)
         self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
         del self._starting_since[name]
 
@@ -336,13 +353,13 @@ class Reconciler:
         # An exceeded ResourceQuota is ignored, because it still counts the old pod.
         if error := self._dry_run_error(spec, name, counts_quota=False):
             raise error
-        # An eviction respects the disruption budget, so this step can't coincide with a drain. The
-        # pod is deleted instead where the budget may never allow an eviction: if a voter is down
-        # and the plan has decided that this repair can't wait, or if the cluster is so small that
-        # every restart loses the quorum.
+        # Prefer an eviction: it respects the disruption budget, so it can't coincide with a node
+        # drain. Delete the pod directly in two cases where the budget may never allow an eviction:
+        # - a voter is down, and the plan has decided that this update can't wait;
+        # - the cluster is so small that every restart loses the quorum.
         voters = state.known_voters
-        counted = set(filter(state.is_ready, serving(state)))
-        if voters <= counted and len(voters) >= manifests.FAULT_TOLERANT_MIN:
+        ready_voters = set(filter(state.is_ready, serving(state)))
+        if voters <= ready_voters and len(voters) >= manifests.FAULT_TOLERANT_MIN:
             self._objects.evict(name)
         else:
             self._objects.delete(Pod, name)
@@ -352,9 +369,10 @@ class Reconciler:
     def _dry_run_error(
         self, spec: ClusterSpec, name: str, *, counts_quota: bool
     ) -> ApiError | None:
-        """Return the error with which the API server would reject a member's pod."""
+        """Return the error with which the API server would reject a member's pod, or None. An
+        exceeded ResourceQuota is an error only if `counts_quota` is true."""
         try:
-            self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start(), ""))
+            self._objects.dry_run(manifests.pod(spec, f"{name}-new", StartOptions(), ""))
         except ApiError as error:
             if error.status.code not in (*INVALID, FORBIDDEN):
                 raise
@@ -391,7 +409,7 @@ class Reconciler:
         self,
         spec: ClusterSpec,
         cluster: Mapping[str, Any],
-        last: Mapping[str, Any],
+        last_status: Mapping[str, Any],
         observed: ObservedCluster,
         step: Step,
     ) -> None:
@@ -402,7 +420,7 @@ class Reconciler:
         status = new_status(
             spec,
             generation,
-            last,
+            last_status,
             state,
             observed.health,
             observed.report,
@@ -412,11 +430,11 @@ class Reconciler:
             self._errors,
         )
         export_conditions(spec.namespace, spec.name, status["conditions"])
-        if status != last:
+        if status != last_status:
             self._objects.set_status(EtcdCluster, spec.name, status)
         if step.is_action:
             self._record_event(cluster, type(step).__name__, str(step), "Normal")
-        if status["reason"] and status["reason"] != last.get("reason"):
+        if status["reason"] and status["reason"] != last_status.get("reason"):
             self._record_event(cluster, "Problem", status["reason"], "Warning")
 
     def _record_event(self, cluster: Mapping[str, Any], reason: str, text: str, kind: str) -> None:
@@ -425,6 +443,7 @@ class Reconciler:
         log(text, cluster=cluster["metadata"]["name"])
 
     def _backup_problem(self, cluster: Mapping[str, Any], spec: ClusterSpec) -> str | None:
+        """Describe the problems of the backups; "" if all is well, None if none are configured."""
         if spec.backup is None and spec.continuous_backup is None:
             return None
         now = self._clock.wall()

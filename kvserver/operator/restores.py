@@ -1,8 +1,12 @@
 """Creates an EtcdCluster from a backup, as an EtcdRestore asks (spec/operator.md R15).
 
-A pod restores the backup to a new volume. Only then is the EtcdCluster created, paused, and the new
-volume takes the place of any that an earlier cluster of that name has left. The EtcdCluster itself
-says nothing about the backup, so applying it again can't repeat the restore.
+1. A pod restores the backup to a new volume.
+2. The operator creates the EtcdCluster, paused.
+3. The operator switches the cluster to the new volume, and ends the pause. Volumes of an earlier
+   cluster with the same name are kept, but no longer used.
+4. The restore is complete when the cluster serves the restored data.
+
+The EtcdCluster doesn't mention the backup, so applying it again can't repeat the restore.
 """
 
 from __future__ import annotations
@@ -27,6 +31,8 @@ RESTORED_BY = "keydeck.dev/restored-by"
 """The annotation of an EtcdCluster that holds the UID of the EtcdRestore that created it."""
 REPLACED_BY = "keydeck.dev/replaced-by"
 """The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
+# The last line copies the notes of `kvctl backup download` to the result, which users see in the
+# status. It leaves out a newly generated password.
 SCRIPT = """
 file=${TMPDIR:-/tmp}/backup.db
 : > "$file.txt"
@@ -110,7 +116,8 @@ def _admit(
 
 
 def _dropped_fields(given: object, kept: Any, path: str) -> Iterator[str]:
-    """Yield the paths of unknown fields, which the API server drops without an error."""
+    """Yield the paths of the fields that are in `given` but not in `kept`, the API server's copy.
+    The API server drops unknown fields without an error."""
     if isinstance(given, list):
         for index, (item, kept_item) in enumerate(zip(given, kept, strict=False)):
             yield from _dropped_fields(item, kept_item, f"{path}[{index}]")
@@ -208,7 +215,7 @@ def _paused_cluster(restore: Mapping[str, Any]) -> Manifest:
 def _switch_to_restored_volume(
     objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec
 ) -> None:
-    """Make the restored volume the paused cluster's only one, then let the cluster start. An
+    """Replace the paused cluster's volumes with the restored volume, then let the cluster start. An
     interrupted call can be repeated."""
     name = _first_member(restore)
     volumes = objects.volumes(spec)
@@ -258,13 +265,16 @@ def _final_status(
 
 
 def _with_report(restore: Mapping[str, Any], *texts: str) -> str:
+    """Join `texts` and the restore pod's notes for the user into one message."""
     report = (restore.get("status") or {}).get("report", "")
     return ". ".join(text.removesuffix(".") for text in (*texts, report) if text)
 
 
 def restored_cluster_id(restore: Mapping[str, Any], spec: ClusterSpec) -> str:
-    """Return the cluster ID in the restored data. It derives from the EtcdRestore's UID, so neither
-    old data nor a member that started empty has it."""
+    """Return the cluster ID in the restored data.
+
+    The ID is derived from the EtcdRestore's UID. So a cluster that started from old data, or
+    without data, has a different ID."""
     member = member_id([spec.peer_url(_first_member(restore))], restore["metadata"]["uid"])
     return f"{cluster_id([member]):x}"
 

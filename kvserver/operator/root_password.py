@@ -1,7 +1,8 @@
 """Reads root's password from the Secret `spec.auth.rootSecret`, and records when it has been set.
 
-Each password in the Secret is set only once (spec/operator.md R16). Otherwise a new label on the
-Secret, or a lost status, would bring back a leaked password that an admin has changed with etcdctl.
+An administrator may replace a leaked password with etcdctl, while the Secret still has the old
+password. The operator must not undo that change. So it sets each password only once, and stores the
+password's digest in a second Secret (spec/operator.md R16).
 """
 
 from __future__ import annotations
@@ -51,10 +52,11 @@ def is_new(objects: Objects, spec: ClusterSpec, cluster_id: int, password: str) 
 
 @contextmanager
 def recorded(objects: Objects, spec: ClusterSpec, cluster_id: int, password: str) -> Iterator[None]:
-    """Record that the body of the `with` statement has set `password`.
+    """Record `password` as set, once the body of the `with` statement has succeeded.
 
-    Raises `Refused` or lightkube's `ApiError` before the body if the record can't be created,
-    because the password would then be set again at every attempt."""
+    The Secret for the record is created before the body runs; if that fails, this raises `Refused`
+    or lightkube's `ApiError`. Without a record, every reconciliation would set the password
+    again."""
     name = manifests.password_record_name(spec)
     if not objects.secret(spec, name):
         objects.apply(manifests.secret(spec, name, {}, "Opaque"))

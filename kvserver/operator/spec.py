@@ -59,6 +59,7 @@ class ClusterSpec:
     """The name of the Secret with root's password; empty if authentication is disabled."""
     pod_template: Mapping[str, Any]
     replace_after_seconds: float
+    """How long the operator waits before it replaces a failed member."""
     recovery: Recovery | None
     backup: BackupSchedule | None
     continuous_backup: ContinuousBackup | None
@@ -130,6 +131,7 @@ class ClusterSpec:
 
     @property
     def has_small_volumes(self) -> bool:
+        """Whether a volume can fill up before the database reaches its quota."""
         return self.quota_bytes > to_integer(self.storage_size)
 
     @property

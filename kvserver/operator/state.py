@@ -1,8 +1,11 @@
-"""Immutable classes that describe the observed state of a cluster, from which the operator plans
-its next step.
+"""The observed state of a cluster, from which the operator plans its next step.
 
-The cluster's own member list says who belongs to it; Kubernetes' objects say which pods and volumes
-there are, and what the user wants (spec/operator.md R2).
+`ClusterState` has two views of the cluster, which can differ (spec/operator.md R2):
+- A `Member` is an entry of the cluster's own member list. That list decides who is a member.
+- An `Instance` is the volume and the pod that Kubernetes has for a member name. The volume remains
+  after its member has left, and is then called "retired".
+
+A "revision" is the hash of a pod template here, not a revision of the keys.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ class Pod:
     forces_new_cluster: bool = False
     """Whether the pod was started with `--force-new-cluster`."""
     may_start_empty: bool = False
-    """Whether the server would found or join a cluster if it started without data."""
+    """Whether the server would create or join a cluster if it started without data."""
     has_clients: bool = False
     """Whether the client Service selects the pod."""
     is_stuck: bool = False
@@ -159,7 +162,8 @@ class ClusterState:
     """The members that claim to be the leader. The operator checks this only if several pods are
     ready and one of them reports no leader."""
     lost_since: Mapping[str, float] = field(default_factory=dict)
-    """When this operator first saw each unhealthy voter as lost, in Unix seconds."""
+    """When this operator first saw each voter as lost, in Unix seconds, by member name. A voter is
+    lost if it is unhealthy and must be replaced, for example because its volume is gone."""
     problem: str = ""
     """Why the member list couldn't be read, and what the user can do about it."""
     outage: str = ""
@@ -199,8 +203,8 @@ class ClusterState:
     def works(self, name: str) -> bool:
         """Whether a member's pod is ready, and both the member and a majority are healthy.
 
-        Wrong settings can break only the readiness probe or only the operator's calls, so both are
-        checked (spec/operator.md R8)."""
+        Readiness and health are both checked, because wrong settings can break the readiness probe
+        without breaking the operator's calls, or the reverse (spec/operator.md R8)."""
         healthy = [voter for voter in self.voters if voter.is_healthy]
         has_majority = len(healthy) >= quorum(len(self.voters))
         return has_majority and self.is_ready(name) and self.is_healthy(name)

@@ -1,4 +1,9 @@
-"""The `status` of an EtcdCluster: what users see with `kubectl get` and `kubectl describe`."""
+"""The `status` of an EtcdCluster: what users see with `kubectl get` and `kubectl describe`.
+
+The operator also reads the previous status, to remember the member list and the times at which
+members became unhealthy. "Split" means that the members may have formed several clusters (see
+`plan.disagreement`).
+"""
 
 from __future__ import annotations
 
@@ -123,7 +128,7 @@ def problem_text(health: Health) -> str:
 def new_status(
     spec: ClusterSpec,
     generation: int,
-    last: Mapping[str, Any],
+    last_status: Mapping[str, Any],
     state: ClusterState,
     health: Health,
     report: Report | None,
@@ -132,10 +137,16 @@ def new_status(
     backup_problem: str | None,
     errors: Iterable[str] = (),
 ) -> Manifest:
-    """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
-    the previous status. `backup_problem` is None if the spec asks for no backups. `errors`
-    describe the other work that has failed."""
-    since = unhealthy_since(last)
+    """Build an EtcdCluster's `status`.
+
+    - `generation` is the EtcdCluster's `metadata.generation`.
+    - `last_status` supplies the values that can't be observed now.
+    - `nodes` maps member names to node names.
+    - `step` is the step that the operator has just taken.
+    - `backup_problem` is "" if the backups are up to date, and None if the spec asks for no
+      backups.
+    - `errors` are the other failures of this reconciliation, such as a rejected Service."""
+    since = unhealthy_since(last_status)
     members = [
         _member_status(name_of(spec, row.member), row, state, nodes, since) for row in health.rows
     ]
@@ -147,10 +158,12 @@ def new_status(
     split = disagreement(state)
     ready = {name for name in serving(state) if state.is_ready(name)}
     if split:  # keep the previous member list, because the new list may be the wrong cluster's
-        members = [{**old, "healthy": old["name"] in ready} for old in last.get("members", [])]
+        members = [
+            {**old, "healthy": old["name"] in ready} for old in last_status.get("members", [])
+        ]
     healthy = _count_healthy_voters(members, ready) if health.has_quorum else 0
 
-    conditions = _Conditions(last, state.now)
+    conditions = _Conditions(last_status, state.now)
     conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
     _set_availability(conditions, state, health, bool(ready))
     is_settled = type(step) is Step
@@ -158,7 +171,7 @@ def new_status(
     problems = [split, SPLIT_ADVICE] if split else []
     problems += [*errors, *_problems(state, health, step)]
     problem = _set_degraded(conditions, state, members, problems, is_split=bool(split))
-    recovered = last.get("recoveredOutage", "")
+    recovered = last_status.get("recoveredOutage", "")
     if isinstance(step, NoteRecovered) and state.recovery:
         recovered = state.recovery.outage
     refusal = _set_recovery(conditions, state, recovered)
@@ -167,8 +180,10 @@ def new_status(
         reason = "Old" if backup_problem else "Fresh"
         conditions.set("BackupFresh", not backup_problem, reason, backup_problem)
 
-    cluster_id = f"{report.cluster_id:x}" if report and not split else last.get("clusterID", "")
-    version = last.get("version", "")
+    cluster_id = (
+        f"{report.cluster_id:x}" if report and not split else last_status.get("clusterID", "")
+    )
+    version = last_status.get("version", "")
     sizes = [member["dbSize"] for member in members if "dbSize" in member]
     return {
         "observedGeneration": generation,
@@ -181,7 +196,7 @@ def new_status(
         "ready": f"{healthy}/{spec.replicas}",
         "selector": f"{CLUSTER}={spec.name}",
         "endpoints": [f"{spec.scheme}://{spec.client_host}:2379"],
-        "dbSize": _size_text(max(sizes)) if sizes else last.get("dbSize", ""),
+        "dbSize": _size_text(max(sizes)) if sizes else last_status.get("dbSize", ""),
         "members": members,
         "outage": state.outage,
         "recoveredOutage": recovered,
@@ -190,11 +205,13 @@ def new_status(
     }
 
 
-def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
-    """Return the changes to the status of an EtcdCluster that the operator can't reconcile."""
-    conditions = _Conditions(last, now)
+def failure_status(last_status: Mapping[str, Any], error: str, now: float) -> Manifest:
+    """Return the changes to the status of an EtcdCluster that the operator can't reconcile.
+
+    Conditions that reported a healthy state become Unknown, because they may no longer be true."""
+    conditions = _Conditions(last_status, now)
     conditions.set("Degraded", True, "ReconcileFailed", error)
-    for condition in last.get("conditions", []):
+    for condition in last_status.get("conditions", []):
         if HEALTHY_CONDITION_VALUES.get(condition["type"]) == condition["status"]:
             conditions.set(condition["type"], None, "ReconcileFailed", error)
         elif condition["type"] != "Degraded":
@@ -290,8 +307,8 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
     for instance in state.instances:
         pod = instance.pod
         if pod and pod.problem and not instance.is_retired:
-            is_outdated = EMPTY_VOLUME in pod.problem and state.is_healthy(instance.name)
-            if not is_outdated:
+            is_stale_problem = EMPTY_VOLUME in pod.problem and state.is_healthy(instance.name)
+            if not is_stale_problem:
                 yield f"{instance.name}: {pod.problem}"
         has_new_settings = pod and instance.ready_revision not in ("", pod.revision)
         if has_new_settings and is_failing(state, instance):
@@ -343,7 +360,7 @@ def _member_status(
     has_failed = row.severity is Severity.DANGER or member.cause is Cause.CERTIFICATE
     responds = listed.is_healthy if listed else is_ready and not has_failed
     is_healthy = responds and is_ready
-    shown: Manifest = {
+    entry: Manifest = {
         "name": name,
         "id": member.hex_id,
         "node": nodes.get(name, ""),
@@ -351,23 +368,23 @@ def _member_status(
         "healthy": is_healthy,
     }
     if member.status is not None:
-        shown["version"] = member.status.version
-        shown["dbSize"] = member.status.db_size_bytes
-        shown["dbSizeInUse"] = member.status.db_in_use_bytes
+        entry["version"] = member.status.version
+        entry["dbSize"] = member.status.db_size_bytes
+        entry["dbSizeInUse"] = member.status.db_in_use_bytes
     if not responds:
-        shown["unhealthySince"] = timestamp(since.get(name, state.now))
+        entry["unhealthySince"] = timestamp(since.get(name, state.now))
     if not (is_healthy and row.has_caught_up):
         if pod is None:
-            shown["reason"] = "no pod" if instance and instance.has_data else VOLUME_GONE
+            entry["reason"] = "no pod" if instance and instance.has_data else VOLUME_GONE
         elif pod.problem:
-            shown["reason"] = pod.problem
+            entry["reason"] = pod.problem
         elif responds and not is_ready:
-            shown["reason"] = "not ready"
+            entry["reason"] = "not ready"
         elif member.failure:
-            shown["reason"] = f"{row.state} ({member.failure})"
+            entry["reason"] = f"{row.state} ({member.failure})"
         else:
-            shown["reason"] = str(row.state)
-    return shown
+            entry["reason"] = str(row.state)
+    return entry
 
 
 def _size_text(size_bytes: int) -> str:
@@ -383,8 +400,10 @@ class _Conditions:
     """Builds Kubernetes conditions. A condition keeps its transition time until its status
     changes."""
 
-    def __init__(self, last: Mapping[str, Any], now: float) -> None:
-        self._before = {condition["type"]: condition for condition in last.get("conditions", [])}
+    def __init__(self, last_status: Mapping[str, Any], now: float) -> None:
+        self._before = {
+            condition["type"]: condition for condition in last_status.get("conditions", [])
+        }
         self._now = now
         self.all: list[Manifest] = []
 

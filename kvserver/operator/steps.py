@@ -72,8 +72,9 @@ class StopPod(Step):
 
 @dataclass(frozen=True, slots=True)
 class UpdatePod(Step):
-    """An operator step that stops a pod, whose successor gets the image and settings of the spec.
-    After any other stop, a member keeps its image and settings (spec/operator.md R8)."""
+    """An operator step that stops a pod, so that the member restarts with the spec's image and
+    settings. After any other stop, a member keeps its old image and settings (spec/operator.md
+    R8)."""
 
     name: str
 
@@ -82,8 +83,8 @@ class UpdatePod(Step):
 
 @dataclass(frozen=True, slots=True)
 class RequireData(Step):
-    """An operator step that forbids a new member's server to start without data from now on
-    (spec/operator.md R3)."""
+    """An operator step for a new member that has received its data. From then on, the server
+    refuses to start with an empty data directory (spec/operator.md R3)."""
 
     name: str
 
@@ -127,8 +128,9 @@ class NoteJoined(Step):
 
 @dataclass(frozen=True, slots=True)
 class BeginRecovery(Step):
-    """An operator step that labels the chosen member's volume when all pods have ended, so that no
-    write can follow. From then on, the recovery continues whatever happens to the operator."""
+    """An operator step that begins the recovery from a lost quorum, by labeling the volume of the
+    member whose data is kept. All pods have ended before this step, so no write can follow. The
+    label lets a restarted operator continue the recovery."""
 
     name: str
 

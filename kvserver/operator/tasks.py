@@ -217,8 +217,10 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
 
 
 def _environment(task: Task) -> list[Manifest]:
-    """Return a task's environment. Credentials come last, because Kubernetes expands `$(NAME)` in a
-    value to any earlier variable, and error messages would then show the credential."""
+    """Return a task's environment variables, with the credentials last.
+
+    Kubernetes replaces `$(NAME)` in a value with an earlier variable. If the credentials came
+    first, a user could insert them into a URL and read them in an error message."""
     secrets: Manifest = {}
     if secret := task.target.get("s3", {}).get("secret"):
         # Without keys, the credentials are those of the pod's service account.

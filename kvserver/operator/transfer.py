@@ -1,7 +1,7 @@
-"""Runs in the pods of backups and restores: stores one snapshot, or fetches one file.
+"""The program that the operator's backup and restore pods run to store or fetch a snapshot.
 
-URL names a directory or a bucket, as for `kvctl backup`; the cluster's settings are kvctl's
-environment variables.
+URL names a directory or a bucket, as for `kvctl backup`. The cluster's endpoints and certificates
+are read from the ETCDCTL_* environment variables.
 """
 
 from __future__ import annotations
@@ -63,10 +63,11 @@ def save(url: str, directory: str, keep: int) -> None:
 
 
 def _delete_surplus_snapshots(target: Target, keep: int) -> None:
-    """Delete surplus snapshots before a backup, because a full target would refuse the new file.
+    """Apply the retention limit `keep` before a backup, because a full target would refuse the new
+    file.
 
-    An interrupted backup may have left a damaged snapshot, so the last snapshot of each timeline is
-    verified first."""
+    An interrupted backup may have left a damaged snapshot. So older snapshots are deleted only if
+    the newest snapshot of each timeline (a cluster's history between restores) passes its check."""
     catalog = read_catalog(target)
     last = {period.timeline: period.snapshots[-1] for period in catalog.periods}.values()
     has_surplus = any(snapshot not in last for snapshot in catalog.snapshots[:-keep])
@@ -77,8 +78,8 @@ def _delete_surplus_snapshots(target: Target, keep: int) -> None:
 def verified_status(target: Target, name: str) -> Any:
     """Verify a new snapshot, and return the output of `kvutl snapshot status` for it.
 
-    If the snapshot is damaged, delete it and raise `BackupError`. Otherwise, it would count toward
-    the retention limit instead of a good snapshot."""
+    Raises `BackupError` if the snapshot is damaged. A damaged snapshot is also deleted, so that the
+    retention limit doesn't keep it instead of a good snapshot."""
     if (status := _status(target, name)) is None:
         target.delete(name)
         raise BackupError(f"the stored snapshot {name} failed its check, and was deleted")

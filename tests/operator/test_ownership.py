@@ -127,7 +127,7 @@ def test_terminating_pod_of_a_deleted_cluster_does_not_keep_other_members_from_s
     old = api.add_cluster("shop")
     for name in ("shop-a", "shop-b"):
         api.add_member(old, name)
-    api.objects.create(manifests.pod(old, "shop-a", manifests.Start(), ""))
+    api.objects.create(manifests.pod(old, "shop-a", manifests.StartOptions(), ""))
     api.stored["Pod", "shop-a"]["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
     api.stored["Pod", "shop-a"]["status"] = {"phase": "Running"}
     del api.stored["EtcdCluster", "shop"]
@@ -179,7 +179,7 @@ def test_objects_that_are_orphaned_during_a_reconciliation_get_no_owner(
 def test_running_member_prevents_a_new_authority() -> None:
     api = FakeApi()
     spec = api.add_cluster("c")
-    api.objects.create(manifests.pod(spec, "c-a", manifests.Start(), ""))
+    api.objects.create(manifests.pod(spec, "c-a", manifests.StartOptions(), ""))
     api.stored["Pod", "c-a"]["status"] = {"phase": "Running", "podIP": "127.0.0.1"}
     api.reconcile_cluster("c")
     assert "c-ca" not in api.names("Secret")
