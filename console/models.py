@@ -240,8 +240,10 @@ class ClusterGrant(models.Model):
     sign_in_encrypted = models.TextField(blank=True, default="")
     """The etcd credentials that were generated with the account (`personal_credentials.sealed`)."""
     needs_own_user = models.BooleanField(default=False)
-    """Whether the role applies only while people sign in with their own etcd users. This is set
-    for the accounts of a team, which must not get the permissions of the connection's etcd user."""
+    """Whether the role is suspended while `Cluster.asks_sign_in` is off.
+
+    With that setting off, all accounts share the connection's etcd user. The accounts of a team
+    must not get that user's permissions, so their grants set this field."""
 
     class Meta:
         constraints: ClassVar = [
@@ -401,10 +403,12 @@ class PrefixSize(models.Model):
     live_bytes = models.BigIntegerField(default=0)
     leased_keys = models.BigIntegerField(default=0)
     untouched_keys = models.BigIntegerField(default=0)
+    """The number of keys that were written only once and have no lease."""
     old_versions = models.BigIntegerField(default=0)
     tombstones = models.BigIntegerField(default=0)
     old_bytes = models.BigIntegerField(default=0)
     writes = models.BigIntegerField(default=0)
+    """The number of changes since the last compaction."""
 
 
 class SnapshotSchedule(models.Model):
@@ -561,7 +565,7 @@ class Authorship(models.Model):
     at = models.DateTimeField(auto_now_add=True)
     account_name = models.CharField(max_length=150)
     puts = models.JSONField(default=list)
-    """A keyed digest of each key and value that was put."""
+    """For each put, an HMAC of its key and value."""
     deletes = models.JSONField(default=list)
     """The start and end of each range in which keys were deleted, in hexadecimal."""
 

@@ -6,8 +6,8 @@ end check that the values are consistent with each other.
 Terms:
 
 - A *flush* writes the applied changes from memory to LMDB, in the flush thread.
-- A *slice* is the part of a flush that the thread writes while the event loop pauses once. The loop
-  pauses to let the thread have the GIL.
+- A *slice* is a part of a flush. The flush thread needs the GIL, so the event loop pauses briefly
+  from time to time. The thread writes one slice in each pause.
 - A *step* is a short part of a long operation. Other work runs between two steps.
 - A *long deletion* deletes so many keys that it is carried out in steps."""
 
@@ -53,7 +53,9 @@ BACKEND_HEADROOM_BYTES: Final = 1024**3
 a full map would stop the member."""
 BACKEND_MAP_BYTES_MIN: Final = 16 * 1024**3
 PUT_COST_BYTES: Final = 256
+"""The size that the quota check assumes for a put, in addition to its key and value."""
 LEASE_COST_BYTES: Final = 64
+"""The size that the quota check assumes for a new lease."""
 FLUSH_INTERVAL_SECONDS: Final = 0.1
 FLUSH_RECORDS_MAX: Final = 10_000
 FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -277,9 +279,9 @@ class WorkLimits:
     """Maximum number of past events that are loaded together for watchers that are catching up."""
     batch_bytes_max: int = 8 * 1024 * 1024
     recent_revisions_max: int = 1000
-    """Watchers that are at most this many revisions behind get extra batches. Otherwise a client
-    that reads a key and then watches it, as a lock does, would wait for watchers that read the
-    whole history."""
+    """Every second batch of past events is for watchers that are at most this many revisions
+    behind, if there are any. Otherwise a client that reads a key and then watches it, as a lock
+    does, would wait for watchers that read the whole history."""
     watch_step_microseconds: int = 1500
     """The estimated processor time that one step of sending past events may use."""
     matches_max: int = 100_000
@@ -306,7 +308,8 @@ class WorkLimits:
     """Maximum number of keys in one RangeStream response. It is limited because a response is built
     without yielding to the event loop."""
     repeated_response_bytes_max: int = 64 * 1024 * 1024
-    """How much of a transaction's response may come from key ranges that it has already read."""
+    """If the reads of a transaction overlap, its response contains the same keys several times. The
+    client gets `ResponseTooLarge` if the repeated data exceeds this size."""
 
     # The key index
     leaf_keys_max: int = 256

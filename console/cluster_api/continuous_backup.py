@@ -66,9 +66,11 @@ class ConnectionRunner(backup.Runner):
             self._connection.guard.check(CHECK_SECONDS)
 
     def before_series(self) -> None:
+        """Check the endpoints whenever the recording starts, or resumes after a break."""
         self._connection.guard.check(CHECK_SECONDS)
 
     def next_target(self, refusal: backup.ForeignBackup) -> backup.Target:
+        """Return a new target, because the current target holds another cluster's backup."""
         return _target(self._directory, max(_target_numbers(self._directory)) + 1)
 
 

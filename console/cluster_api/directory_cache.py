@@ -32,8 +32,11 @@ DIRECTORIES_MAX = 32
 
 @dataclass(slots=True)
 class _CachedDirectory:
-    """The users and roles of one connection that have been read so far. `revision` is the result of
-    `auth.revision`. A value of None means that the user or role no longer exists."""
+    """The users and roles of one connection that have been read so far.
+
+    `revision` is a pair: the cluster's auth revision (None before etcd 3.5), and the number of
+    changes made through this console. In `users` and `roles`, None means that the user or role no
+    longer exists."""
 
     revision: tuple[int | None, int]
     began_at: float

@@ -9,8 +9,10 @@ from console.models import Cluster
 
 
 def connection_user(cluster: Cluster) -> str:
-    """Return the etcd user name of a cluster connection: the configured user, else the common name
-    in its client certificate, else ""."""
+    """Return the etcd user name of a cluster connection, or "" if it has none.
+
+    - If each person signs in to the cluster, it is the current person's etcd user.
+    - Otherwise, it is the stored user or, without one, the client certificate's common name."""
     if cluster.asks_sign_in:
         return cluster.user_name
     return cluster.etcd_user or certificate_name(cluster)

@@ -86,6 +86,7 @@ class LimitedReader(Reader):
         for keys in self.parts(KeyRange(key, end)):
             if limit and not sorts_by_mod_revision:
                 options["limit"] = limit - len(merged.kvs)
+                # Once the limit is reached, only count the keys: a limit of 0 would return all.
                 options["count_only"] = options.get("count_only") or not options["limit"]
             answer = super()._range(keys.start, keys.end, **options)
             if not options.get("revision"):  # read all parts at the same revision

@@ -115,7 +115,8 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
     reached = [member for member in members if member.reached_at]
     answers = _hash_at(reader, reached, revision)
     if any(answer.failure and answer.failure.code is Code.OUT_OF_RANGE for answer in answers):
-        # etcd 3.4 hashes the compact revision only if it is requested as the newest one.
+        # etcd 3.4 rejects HashKV at exactly the revision of its last compaction. Ask again with
+        # revision 0, which means the newest revision. Use that hash if the newest is `revision`.
         answers = [
             newest if newest.response and newest.response.header.revision == revision else answer
             for answer, newest in zip(answers, _hash_at(reader, reached, 0), strict=True)

@@ -83,6 +83,8 @@ class MemberMetrics:
         self._pool = ThreadPoolExecutor(8, thread_name_prefix="metrics")
         self._lock = threading.Lock()
         self._attempts: dict[tuple[int, str], tuple[tuple[int, float], Future[None]]] = {}
+        """The latest request for each (member ID, URL), as (period, future). A period is (raft
+        term, number of the interval), and has at most one request."""
         self._readings: dict[tuple[int, str], Reading] = {}
 
     def of(self, member: Member) -> Reading:

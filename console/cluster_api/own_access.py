@@ -95,7 +95,9 @@ COUNT_SECONDS_MAX = 2.0
 
 def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]]:
     """Return the parts of the range `keys` that the connection's etcd user may read, as starting
-    points for the key browser. Each comes with its key count, or None if unknown."""
+    points for the key browser. Each comes with its key count, or None if unknown.
+
+    The list is empty if the user has full access, or if its roles can't be read."""
     try:
         access = own_access(reader)
     except ClusterError:

@@ -4,8 +4,8 @@ The credentials are encrypted, and come from one of two sources:
 
 - The person entered them. They are kept until the web session ends.
 - The console generated them for a new account. They are kept in the account's grant (the row that
-  gives it access to the cluster). A new password is never copied there, because the etcd user may
-  have been deleted and created again for another person."""
+  gives it access to the cluster). If the etcd user's password is changed later, the grant doesn't
+  get the new password: by then, that user name may belong to another person."""
 
 from __future__ import annotations
 
@@ -77,11 +77,13 @@ def forget(session: Any, cluster: Cluster) -> None:
 
 
 def detach(cluster: Cluster, user: str) -> None:
-    """Remove the password of an etcd user from the account that it was generated for."""
+    """Remove the password of an etcd user from the account that it was generated for.
+
+    All grants are searched, because a renamed account no longer has the etcd user's name."""
     for grant in cluster.grants.exclude(sign_in_encrypted=""):
         with suppress(SecretLost):
             attached_user, *_ = json.loads(decrypt(grant.sign_in_encrypted))
-            if attached_user == user:  # the account may have been renamed
+            if attached_user == user:
                 cluster.grants.filter(pk=grant.pk).update(sign_in_encrypted="")
 
 

@@ -229,8 +229,9 @@ class Reader:
         return self.scan(keys, start=start, until=until).newest()
 
     def versions(self, key: bytes, *, until: int, compacted: int, replay_from: int) -> KeyVersions:
-        """Read a page of a key's changes up to revision `until`. Deletions before `replay_from`
-        aren't found."""
+        """Read a page of a key's changes up to revision `until`. `compacted` is the cluster's
+        compact revision. `replay_from` is the oldest revision at which a watch may start, so
+        earlier deletions aren't found."""
         return self._read(
             lambda client: key_versions(
                 client, key, until=until, compacted=compacted, replay_from=replay_from

@@ -113,6 +113,8 @@ def _previous_versions(entries: list[TimelineEntry]) -> dict[tuple[int, bytes], 
 
 
 def _needing_previous(entry: TimelineEntry) -> list[Event]:
+    """Return the events whose previous version must be looked up. Only `entry.sample`, the first
+    events of the revision, is considered."""
     if entry.verb == "deleted":
         return entry.sample[:1]
     puts = [event for event in entry.sample if event.kind == "put"]

@@ -42,6 +42,7 @@ class Walk:
                 if self._limit > 1:
                     self._limit = max(1, self._limit // 4)
                     continue
+                # Even a page with one key is too large, so read that key without its value.
                 has_values = False
                 answer = self._page(start, keys_only=True)
             except Compacted:

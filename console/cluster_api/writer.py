@@ -103,11 +103,13 @@ class Writer(Reader):
         blocks all puts. The result has the revision of the first deletion."""
         ranges = [KeyRange(delete.key, delete.end) for delete in txn.then if type(delete) is Delete]
         if not any(self.count(keys) for keys in ranges):
-            raise error  # the transaction may have been applied (spec/kv.md L5)
+            # The keys are gone. The transaction itself may have deleted them: etcd can apply
+            # a write and still report a full database (spec/kv.md L5).
+            raise error
         if not all(self._guard_holds(guard) for guard in txn.guards):
             found = self.keys_at([get.key for get in txn.otherwise], 0)
-            keys = ((key,) if key else () for key in found)
-            answers = tuple(map(OperationResult, txn.otherwise, keys))
+            keys_per_get = ((key,) if key else () for key in found)
+            answers = tuple(map(OperationResult, txn.otherwise, keys_per_get))
             return TxnResult(False, self.newest_revision(ranges[0]), answers)
         client = self._client.with_options(timeout_seconds=WRITE_SECONDS)
         requests = [operation.request_delete_range for operation in txn_request(txn).success]

@@ -13,7 +13,8 @@ from console.domain.cluster.verdict import LINKS, MEMBERS
 from kvserver.admin.health.diagnosis import Health, Severity
 
 CHECKS_MIN = 3
-"""The number of checks after which an alert fires or is resolved."""
+"""By default, an alert fires after this many checks have found its problem. It is resolved after
+this many checks in a row haven't found the problem."""
 BACKUP_GRACE = timedelta(minutes=30)
 LAG_MAX = timedelta(minutes=5)
 """How far a continuous backup may be behind."""

@@ -99,8 +99,10 @@ class LeaseList:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The outcome of a write that requires an unchanged key. After a conflict, nothing was written
-    and `found` is the current key, or None if the key doesn't exist."""
+    """The outcome of a write that is made only if the key hasn't changed since it was read.
+
+    If the key has changed, `is_done` is False, and `found` is the current key, or None if the key
+    doesn't exist. `revision` is the cluster's revision in the response."""
 
     is_done: bool
     revision: int

@@ -95,6 +95,7 @@ def creation(leases: Sequence[int]) -> Txn:
 
 
 def change(operation: Put | Delete, mod_revision: int) -> Txn:
+    """Return the transaction that runs `operation` if its key still has `mod_revision`."""
     return Txn((unchanged(operation.key, mod_revision),), (operation,))
 
 

@@ -26,6 +26,7 @@ NEEDS_NO_QUOTES = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 # A doubled backslash is matched first, so that what follows it is not taken for an escape.
 GO_ESCAPES = re.compile(r'\\\\|\\x0a|\\x09|"')
 GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
+"""The replacements that turn the output of `show` into the content of a Go string literal."""
 NO_EQUIVALENT = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
 
 ROUTES = {

@@ -61,6 +61,7 @@ def alert_checks() -> Ticker:
 def check_clusters() -> None:
     """Update the alerts of all clusters. An error with one cluster doesn't stop the others; all
     errors are raised at the end, as an `ExceptionGroup`."""
+    # Alerts about the console itself have no cluster either, but their `scope` is empty.
     orphans = Alert.objects.filter(cluster=None).exclude(scope="")
     _close(orphans, "The connection was removed from the console.")
     errors = []
@@ -85,7 +86,8 @@ def check_console() -> None:
 def console_verdict(cluster: Cluster) -> Verdict | None:
     """Return the most serious problem with a cluster's backups, its monitoring or the console."""
     backups = Alert.objects.firing().filter(cluster=cluster, kind__in=BACKUP_KINDS)
-    # Stalls are read from the heartbeats, because the task that stores alerts may have stalled too.
+    # Look for stalled background tasks now, instead of reading their stored alert. The task that
+    # stores alerts may have stalled too.
     problems: list[Problem | Alert] = [*stall_problems(stalled_tasks()), *backups]
     if cluster.asks_sign_in and cluster.is_monitored:
         # Monitoring uses the etcd user that is stored in the connection. Pages poll with personal
@@ -148,7 +150,8 @@ def _update(
     nothing: a problem that can't be seen may still exist."""
     for alert in alerts.filter(resolved_at=None).exclude(kind__in=[p.kind for p in problems]):
         if alert.fired_at is None:
-            # A problem stays pending for a while, so that a crash loop raises an alert.
+            # Keep the pending alert for some more checks. Otherwise a problem that only some checks
+            # find, such as a member that keeps crashing, might never fire.
             if alert.clear_checks < PENDING_CHECKS:
                 alerts.filter(pk=alert.pk).update(clear_checks=alert.clear_checks + 1)
             else:

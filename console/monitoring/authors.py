@@ -79,11 +79,12 @@ class Change:
         """The time for a list: 18:20:05, ≈ 18:20, before 3 Nov 18:20."""
         last = _clock(self.at, "%H:%M:%S" if self.precision == "exact" else "%H:%M")
         first = _clock(self.since, "%H:%M") if self.since else ""
+        last_rounded_up = _clock(self.at + timedelta(seconds=59), "%H:%M")
         return {
             "exact": last,
             "about": f"≈ {last}",
             "between": f"{first} – {last}" if first != last else f"≈ {last}",
-            "before": f"before {_clock(self.at + timedelta(seconds=59), '%H:%M')}",
+            "before": f"before {last_rounded_up}",
             "after": f"after {first}",
             "unknown": "time unknown",
         }[self.precision]
@@ -140,7 +141,9 @@ def _verified_records(
     for record in Authorship.objects.filter(cluster=cluster, revision__in=shown).order_by("pk"):
         item = shown[record.revision]
         change = times[record.revision]
+        # An exact time comes from a member's clock, which may differ from the console's clock.
         skew = CLOCK_SKEW_MAX if change.precision == "exact" else timedelta()
+        # A record that is older than the change is about an earlier use of the revision number.
         is_outdated = change.since is not None and record.at + skew < change.since
         if isinstance(item, int) or is_outdated or not _has_written(record, item):
             continue

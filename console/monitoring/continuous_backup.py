@@ -96,6 +96,8 @@ def _ambiguous_timeline_error(periods: list[Period]) -> str:
 def _spans(periods: list[Period]) -> list[TimeSpan]:
     spans: list[TimeSpan] = []
     for period in periods:
+        # Cut the gaps out of the period. For example, a period from 1 to 9 with a gap from 4 to 6
+        # has the edges [1, 4, 6, 9], and the restorable spans (1, 4) and (6, 9).
         edges = [period.start, *(edge for gap in period.gaps for edge in gap), period.end]
         times = [datetime.fromtimestamp(edge, UTC) for edge in edges]
         for start, end in zip(times[::2], times[1::2], strict=True):

@@ -21,6 +21,7 @@ def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
     sampled = sampled_revisions(cluster)
     suggestions = []
     for hours in KEPT_HOURS:
+        # The samples give only a range for the revision at that time. A bound of 0 is unknown.
         lowest, _ = sampled.bounds(now() - timedelta(hours=hours))
         if lowest:
             suggestions.append((f"the last {hours} h", lowest))
@@ -33,11 +34,11 @@ def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:
     since = int((now() - timedelta(days=FORECAST_DAYS)).timestamp())
     samples = Sample.objects.filter(cluster=cluster, is_up=True, second__gte=since)
     seconds = samples.order_by("second").values_list("second", flat=True)
-    ends = dict.fromkeys([*seconds[:1], *seconds.reverse()[:1]])
+    first_and_last = dict.fromkeys([*seconds[:1], *seconds.reverse()[:1]])  # without duplicates
     return [
         (
             datetime.fromtimestamp(second, UTC),
             samples.filter(second=second).aggregate(most=Max("db_in_use_bytes"))["most"],
         )
-        for second in ends
+        for second in first_and_last
     ]

@@ -23,7 +23,8 @@ class RevisionDrop:
     def check(self, health: Health, now: float) -> Finding | None:
         """Add a poll, and return the finding if the revision has gone back recently."""
         leader = health.leader.status if health.leader else None
-        if not was_restored(health.revision - self._revision):
+        has_decreased = was_restored(health.revision - self._revision)
+        if not has_decreased:
             self._revision = health.revision
             self._drop_seen_in_term = 0
         elif health.has_quorum and leader and not leader.applied_lag:

@@ -48,6 +48,7 @@ class Poll:
     health: Health
     seen_seconds: dict[int, float | None]
     last_status: dict[int, Member]
+    """Each member as it was when it last responded, by ID."""
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
     is_tunnel: bool = False
     """Whether some running members have never been reachable, as through an SSH tunnel."""
@@ -193,21 +194,23 @@ class Sampler:
             health = _stopped_responding(health, unreachable)
         reached = [member.reached_at for member in members if member.status]
         responding = set(reached).union(*(member.also_reached_at for member in members))
-        used = responding & set(map(check_endpoint, cluster.endpoint_list))
-        if reached and not used:
+        configured = set(map(check_endpoint, cluster.endpoint_list))
+        working_endpoints = responding & configured
+        if reached and not working_endpoints:
             health = _with_finding(health, ENDPOINTS_DOWN)
         if dropped := state.revision_drop.check(health, now):
             health = _with_finding(health, dropped)
         state.divergence = _divergence(cluster, health, state.divergence)
         if state.divergence:
             health = _with_finding(health, state.divergence)
-        to_add = _endpoints_to_add(members, used)
+        to_add = _endpoints_to_add(members, working_endpoints)
         return Poll(health, seen, dict(state.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
 
 
 def _endpoints_to_add(members: Sequence[Member], used: set[str]) -> list[str]:
     """Compute `Poll.endpoints_to_add`. `used` has the connection's endpoints that respond."""
     voters = [member for member in members if member.status and not member.is_learner]
+    # An endpoint is direct if it is a voter's own address, and not that of a proxy, for example.
     is_direct = any(voter.reached_at in used.intersection(voter.endpoints) for voter in voters)
     depends_on_one_member = is_direct and len(used) == 1
     if not used or depends_on_one_member:

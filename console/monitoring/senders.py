@@ -94,6 +94,8 @@ def _service(address: str) -> Any:
     is_http = address.partition("://")[0].lower() in HTTP_SCHEMES
     # apprise knows the webhook URLs of Slack, Discord and others, which need their own format.
     service = Apprise.instantiate(address, asset=asset)
+    # Any other HTTP URL is a plain webhook. That includes a URL that apprise takes for the address
+    # of its own server product, "Apprise API".
     if is_http and (service is None or service.service_name == "Apprise API"):
         return None
     if service is None:

@@ -123,7 +123,9 @@ def last_poll(cluster: Cluster) -> Poll | None:
 
 
 def endpoints_to_add(cluster: Cluster) -> Sequence[str]:
-    """The addresses at which other members have responded, if the connection needs them."""
+    """Return the addresses of responding voters that an admin should add to the connection.
+
+    The result is empty unless the connection depends on one member or has no working endpoint."""
     poll = last_poll(cluster)
     return poll.endpoints_to_add if poll else ()
 
@@ -173,10 +175,12 @@ def _write_rate_chart(revisions: dict[int, int], first: int, until: int) -> Writ
         return Writes(None, "", "")
     step = SPARK_WIDTH / (until - first - 1)
     top = max(max(rates.values()), 0.01)
-    points = [
-        f"{(slot - first - 1) * step:.1f},{SPARK_HEIGHT * (1 - 0.9 * rate / top):.1f}"
-        for slot, rate in rates.items()
-    ]
+    points = []
+    for slot, rate in rates.items():
+        x = (slot - first - 1) * step
+        height_share = 0.9 * rate / top
+        y = SPARK_HEIGHT * (1 - height_share)  # in SVG, y grows downwards
+        points.append(f"{x:.1f},{y:.1f}")
     line = "M" + " L".join(points)
     first_x, _ = points[0].split(",")
     last_x, _ = points[-1].split(",")

@@ -58,6 +58,8 @@ class SampledRevisions:
                 grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),
                 second__gt=self._read_until,
             )
+            # Combine the samples of all members into one row for each time. `members` holds only
+            # the lowest and the highest member of a row, which are used to recognize the cluster.
             rows = samples.order_by("second").values_list("second", "grain_seconds")
             for second, grain, revision, applied, committed, leaders, *members in rows.annotate(
                 newest=Max("revision"),
@@ -96,6 +98,8 @@ class SampledRevisions:
         index_minus_revision_min = max(
             self._index_minus_revision_min, self._applied_index - revision
         )
+        # The Raft index was at least `index_min` at the revision `newest`. Without a restore, each
+        # later revision has added at least one log entry.
         index_min = newest + index_minus_revision_min
         return not was_restored(revision - newest, entries=raft_index - index_min)
 

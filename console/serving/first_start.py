@@ -88,10 +88,11 @@ def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
     An admin may have edited the connection on the Clusters page. To keep such edits, the stored
     endpoints are replaced only if `endpoints` has changed since the last start."""
     text = "\n".join(endpoints)
+    # Find an unused name. It is needed only if the connection doesn't exist yet.
     while Cluster.objects.filter(name=name).exists():
         name += " (new)"
     defaults = {"name": name, "endpoints": text, "colour": "teal"}
-    if settings.CLUSTER_ID:
+    if settings.CLUSTER_ID:  # set by `keydeck init`, `join` and `restore`
         defaults["environment"] = Cluster.Environment.PRODUCTION
     cluster, _ = Cluster.objects.get_or_create(slug=LOCAL, defaults=defaults)
     if cluster.started_with != text:

@@ -93,6 +93,8 @@ class ConsoleServer(Server):
         self.http_factory.protocol = Connection
 
     async def handle_reply(self, protocol: Any, message: dict[str, Any]) -> None:
+        """Send an ASGI `message` to the client. If more of the response body follows, wait until
+        the connection can take more data. For HTTP, `protocol` is the `Request`."""
         if message["type"] != "http.response.body" or protocol.channel is None:
             await super().handle_reply(protocol, message)
         elif message.get("more_body"):

@@ -287,7 +287,8 @@ VIEW_OPTION_PAGES = {"key", "key_raw", "key_history", "key_revisions"}
 def key_url(
     context: Context, cluster: Cluster, key: bytes, view: str = "key", **more: object
 ) -> str:
-    """The URL of a page about a key. Empty parameters are left out."""
+    """The URL of a page about a key. `more` are query parameters; empty ones are left out.
+    A trailing underscore is removed from their names, so `as_="hex"` becomes `as=hex`."""
     view_options = context.get("view_options")
     params = view_options.params() if view_options and view in VIEW_OPTION_PAGES else {}
     params |= {name.rstrip("_"): value for name, value in more.items()}

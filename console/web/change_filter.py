@@ -65,6 +65,7 @@ class ChangeFilter:
         return {
             "change_filter": self,
             "address": address,
+            # (parameter name, hidden key or prefix, URL that shows it again)
             "hidden_names": [(*pair, without(pair)) for pair in self.hidden_pairs],
             "fold_url": pairs_url(path, [*address, UNFOLDED]) if self.folds else without(UNFOLDED),
         }

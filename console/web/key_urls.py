@@ -87,8 +87,10 @@ def page_url(cluster: Cluster, route: str, /, **params: object) -> str:
 
 @lru_cache(1024)
 def _path(script_prefix: str, route: str, slug: str) -> str:
-    """Cache `reverse`, because a list has hundreds of links. `script_prefix` is only part of the
-    cache key: the result of `reverse` depends on it."""
+    """Return the path of a cluster's page. It is cached, because a list has hundreds of links.
+
+    `reverse` reads Django's script prefix itself. `script_prefix` is passed only so that the cache
+    has a separate result for each prefix."""
     return reverse(route, args=[slug])
 
 

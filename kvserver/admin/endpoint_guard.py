@@ -81,8 +81,8 @@ class EndpointGuard:
     def _request_cluster_ids(self, seconds: float) -> dict[Endpoint, int]:
         """Ask all endpoints for their cluster ID, and return the IDs that arrive in time.
 
-        After the first endpoint is confirmed, the remaining endpoints get a little more time.
-        Slow endpoints get none. An endpoint is slow if the client isn't using it, and the previous
+        After the first endpoint is confirmed, wait up to `OTHERS_SECONDS` for the others, but not
+        for slow endpoints. An endpoint is slow if the client isn't using it, and the previous
         request to it hasn't returned an ID."""
         deadline = monotonic() + seconds
         unused = self._requests.keys() - self._transport.config.endpoints

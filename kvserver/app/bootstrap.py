@@ -201,9 +201,11 @@ def _refuse_log_from_before_restore(
     """Raise `FatalError` if `wal_dir` holds an old WAL, while a restore has written a new WAL into
     `directory`.
 
-    Comparing IDs can't detect this, because a restore with the same token creates the same IDs. The
-    check runs only if the database hasn't been used since its restore, so that it has no client
-    URLs yet. A migrated member may have an outdated WAL in `directory`, and must still start."""
+    Comparing IDs can't detect this, because a restore with the same token creates the same IDs.
+
+    Only a newly restored database is checked: in such a database, no member has client URLs yet.
+    Other databases aren't checked, because a migrated member may have an outdated WAL in
+    `directory`, and must still start."""
     members = [decode_member(row) for _, row in backend.items("members")]
     if not members or any(member.client_urls for member in members):
         return
@@ -414,7 +416,7 @@ def _resume_repair(
 ) -> tuple[Member, ...]:
     """Continue a repair that has discarded this member's log, and move the member to a term after
     the lost term. Return the members that can send the log again, or no members if the repair is
-    complete."""
+    complete. It is complete once the log has a committed entry from after the lost term."""
     contents = point.contents
     if point.committed_term > record.lost_term:
         return ()

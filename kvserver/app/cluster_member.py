@@ -1,7 +1,8 @@
 """The background tasks with which a member takes part in its cluster.
 
 - After its start, the member publishes its name and client URLs by proposing them through raft.
-- If its member list may differ from the cluster's, it confirms the list by adopting a peer's list.
+- If its member list may differ from the cluster's, it adopts a peer's list. This is called
+  "confirming" the list.
 - While it leads, it fetches the members' server versions, and sets the cluster version from them.
 - It checks for keys of etcd's old v2 API, which Keydeck would lose."""
 
@@ -248,6 +249,7 @@ class ClusterMember:
         member understands. In a new cluster, wait a while for members that haven't started yet."""
         forms = self._forms
         if forms.cluster_version >= NEW_FORMS_SINCE and len(self._membership.members()) > 1:
+            # Without reported versions, every member is assumed to have the cluster's version.
             forms.servers = {}
             return
         deadline = self._loop.time() + VERSION_GRACE_SECONDS

@@ -11,7 +11,8 @@ A database of etcd 3.5 or older often has an outdated member table, because thos
 read the table. The conversion then gets the members as etcd does: from the newest snapshot file
 and the log entries after that snapshot.
 
-In this module, `image` is a bbolt file, and `point` is the newest raft snapshot with the WAL.
+In this module, `image` is a bbolt file. `point` is a `StartingPoint`, which holds the newest raft
+snapshot, the open WAL and the WAL's contents.
 """
 
 from __future__ import annotations
@@ -190,6 +191,7 @@ def _conversion(
     point = open_starting_point(fs, layout.wal, snapshotter, synced=end, log=log)
     with closing(point.wal), replacing_database(fs, layout) as new_path:
         try:
+            # `lost_term` is the raft term in which a repair discarded this member's log.
             if end and end.lost_term and point.committed_term <= end.lost_term:
                 raise FatalError("the member is being repaired; start it and let it catch up first")
             yield point, new_path
@@ -395,6 +397,8 @@ def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
     ids = {member.id for member in membership.members()}
     learners = {member.id for member in membership.members() if member.is_learner}
     if point.snapshot is not None and point.snapshot.data:
+        # The snapshot has both a member list and a raft configuration. If the list has a member as
+        # a voter, but the configuration has it as a learner, the configuration is right.
         listed = decode_legacy_image(point.snapshot.data).members
         listed_voters = {member.id for member in listed if not member.is_learner}
         learners |= ids & listed_voters & set(point.snapshot.conf_state.learners)

@@ -146,7 +146,10 @@ class Core:
     def _record_members(self) -> None:
         """Store the member list in the file `keydeck.member`, so that a repair can find the peers
         even if the database is damaged. Nothing is stored until this member has caught up with the
-        leader, because its list may be older than the stored list."""
+        leader, because its list may be older than the stored list.
+
+        The same write sets a missing `history_id`, and clears the `lost_index` that a repair has
+        left. `MemberRecord` explains both fields."""
         record = with_members(self.recovered.record, self.state.membership.members())
         history = record.history_id or history_id(self.member.node, self.member.apply_loop)
         record = record._replace(history_id=history, lost_index=0)

@@ -43,6 +43,7 @@ class MemberParts:
     """The parts of one member. Only `app/` has access to all parts. The main loop and each
     service get only the parts that they use.
 
+    `clients` is the state of the client connections. `plan` orders the work in a raft `Ready`.
     `on_membership` is called when the member list has changed."""
 
     def __init__(

@@ -56,8 +56,10 @@ REPAIR_PERIOD_DAYS = 7
 RETRY_SECONDS = 0.5
 ATTEMPTS_PER_LOG_MESSAGE = 60
 DISCARDING = 2**64 - 1
-"""The segment number that is recorded as the WAL's end while files are set aside. No WAL reaches
-it, so a start after a crash finds the log damaged, and continues the repair."""
+"""An impossibly high WAL segment number that marks a repair in progress.
+
+It is recorded as the WAL's end while the files are set aside. If the member crashes meanwhile, its
+log looks truncated at the next start, so the repair continues."""
 NO_MAJORITY_ADVICE = (
     "Nothing was changed. If another member has intact data, start it with --force-new-cluster. "
     "Otherwise restore a backup, or copy what is intact with `kvutl salvage`"
@@ -134,8 +136,10 @@ class SelfRepair:
         damage: FatalError,
         reason: str,
     ) -> tuple[Member, ...]:
-        """Wait until the other members have committed an entry in a later term than `term`, and
-        return their member list. `reason` is the first sentence of the message of `damage`."""
+        """Ask the other members to begin a later Raft term than `term`, this member's last term.
+        Wait until they have committed an entry in the later term, and return their member list.
+
+        `damage` and its first sentence, `reason`, are only used in messages."""
         identity = Identity(record.member_id, record.cluster_id)
         other_peers = [peer for peer in record.peers if peer.id != record.member_id]
         voters = [peer for peer in record.peers if not peer.is_learner]
@@ -216,7 +220,7 @@ class SelfRepair:
             ) from error
         if not database_bytes:
             # etcd reports no sizes, so assume the size of this member's database. If etcd's log
-            # then fills the disk, `make_room` frees space.
+            # then fills the disk, `datadir.make_room` deletes the *.damaged files.
             database_bytes = sizes.get(layout.database, 0)
         # The received database is converted into a second file. That needs twice the space, unless
         # the file system can shrink the first file meanwhile.

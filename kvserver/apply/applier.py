@@ -106,10 +106,12 @@ class Applier:
 
         Raises `RequestError` if the command is rejected.
 
-        `choice` is only for transactions other than a `PlainTxn`. It evaluates their compares, one
-        step for each call. While compares remain, this method changes nothing and raises
-        `ComparesUnfinished`; call it again later. The body returned for such a transaction is
-        empty, and `txn_response` builds the response afterwards."""
+        A transaction's compares can take long. If `choice` is given, each call evaluates only some
+        of them, and `choice` keeps the progress. While compares remain, this method changes nothing
+        and raises `ComparesUnfinished`; call it again later with the same `choice`.
+
+        A `PlainTxn` (a conditional change of one key) ignores `choice`. For any other transaction,
+        the returned body is empty, and `txn_response` builds the response afterwards."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
             self._check_allowed(kind, request, identity)
         if kind is Kind.TXN:

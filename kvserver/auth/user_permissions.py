@@ -33,6 +33,8 @@ class UserPermissions:
         permissions: Iterable[auth_pb2.Permission],
         rules_version: Callable[[], tuple[int, int]],
     ) -> None:
+        """`rules_version` returns the etcd version to follow where releases differ, such as (3, 6).
+        It affects only the check of inverted ranges."""
         self.is_root = is_root
         self._read_grants: list[tuple[bytes, bytes]] = []
         self._write_grants: list[tuple[bytes, bytes]] = []
@@ -56,6 +58,7 @@ class UserPermissions:
 
     def _tree(self, is_write: bool) -> GrantTree:
         """Return the tree for checking inverted ranges, whose end isn't after their first key."""
+        # From 3.7 on, etcd sorts permissions with the same first key by their range end.
         orders_by_end = self._rules_version() >= (3, 7)
         if (is_write, orders_by_end) not in self._trees:
             grants = self._write_grants if is_write else self._read_grants

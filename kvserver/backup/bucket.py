@@ -17,8 +17,8 @@ from obstore.store import from_url
 from kvserver.backup.errors import Damaged, TargetError
 
 FIRST_RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
-"""The retry settings for listings until an object has been read. There are few retries, so that a
-wrong URL fails quickly."""
+"""Few retries, so that a wrong URL fails quickly. Listings use these settings until the first
+successful download has shown that the URL is right."""
 RETRIES: Any = {
     "max_retries": 6,
     "retry_timeout": timedelta(hours=24),
@@ -70,8 +70,8 @@ class Bucket:
             store = partial(from_url, url, config=config, client_options=client)
             self._lister = store(retry_config=FIRST_RETRIES)
             self._reader = store(retry_config=RETRIES)
-            # The read and retry timeouts are equal, so that a hanging request fails without a
-            # retry.
+            # `_writer(seconds)` returns a store whose requests time out after `seconds`. The time
+            # for retries ends then too, so a request that has timed out isn't sent again.
             self._writer = cache(
                 lambda seconds: store(
                     client_options=client | {"read_timeout": f"{seconds}s"},

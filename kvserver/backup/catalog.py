@@ -130,12 +130,12 @@ class Moment:
         missing, or `TargetError` if the target is unavailable."""
         if self.series is None or not self.series.head.users_files:
             return [], []
-        path = self.period.series[: self.period.series.index(self.series) + 2]
+        next_position = self.period.series.index(self.series) + 1
         files: list[UsersFile] = []
         changes: list[UsersFile] = []
         is_whole = False  # no file is missing since the last change that is certainly in effect
         is_after_moment = False  # the latest change that was listed happened after this moment
-        for series in path:
+        for series in self.period.series[: next_position + 1]:
             if series.name < self.snapshot.series:
                 continue
             stored = {file.index: file for file in format.list_users(self.target, series.name)}
@@ -147,7 +147,9 @@ class Moment:
                     if not is_after_moment and series.name <= self.series.name:
                         is_whole = False
                 elif not file.is_copy:
+                    # The change happened at some point between `file.since` and `file.until`.
                     if file.until <= self.point:
+                        # It is certainly in effect, so the earlier changes no longer matter.
                         changes = []
                         is_whole = True
                     is_after_moment = self.point <= file.since and self.point < file.until
@@ -188,6 +190,8 @@ class Period:
 
     @property
     def start(self) -> float:
+        """The time of the first snapshot. If the clock was set back, that time can be after `end`.
+        The period then starts with the first later series that doesn't start after `end`."""
         starts = [self.snapshots[0].time, *(series.start for series in self.series[1:])]
         return next((start for start in starts if start <= self.end), self.end)
 
@@ -213,7 +217,8 @@ class Period:
             starts = [series.start for series in self.series[position:] if series.start >= since]
             until = min(starts, default=since)
             is_long = _has_unseen_changes(later) and until - since > UNOBSERVED_SECONDS_MAX
-            if until > since and (is_long or until != later.start):
+            was_clock_wrong = until != later.start  # the series' times are out of order
+            if until > since and (is_long or was_clock_wrong):
                 gaps.append((since, until))
         return [(since, until) for since, until in gaps if since < self.end]
 
@@ -285,7 +290,8 @@ class Period:
         if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
             times_ms = format.read_changes(self.target, earlier[-1]).times_ms
             revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
-        # Only the head or the next revision proves that no other change came before `time`.
+        # A missing file could contain more changes from before `time`. So `revision` must be the
+        # series' last revision, or the file with the next revision must exist.
         last = series.head.revision if time <= series.head.time else series.end.revision
         if revision < last and not any(self.changes_after(revision)):
             raise self._missing(revision + 1)
@@ -329,7 +335,8 @@ def _parent_end_revision(series: Series) -> int:
 
 
 def _should_be_restorable(series: Series) -> bool:
-    """Whether a series should be in a period. False while it waits for its first snapshot."""
+    """Whether a series would be restorable if no object were missing or damaged. False for a new
+    series that still waits for its first snapshot."""
     if series.origin:
         return bool(series.origin.parent or series.head.has_snapshot or series.problems)
     return bool(series.head.revision or series.head.users_files)
@@ -650,15 +657,16 @@ def read_catalog(target: Target) -> Catalog:
 
 def catalog_of(target: Target, series: Mapping[str, Series]) -> Catalog:
     """Build a catalog by joining series into periods. `series` must be sorted by number."""
-    continued = set()
+    continued = set()  # the series that another series continues from their end
     for child in series.values():
         origin = child.origin
         if origin and origin.parent in series and series[origin.parent].end <= origin.parent_end:
             continued.add(origin.parent)
     candidates = [period_up_to(target, series, name) for name in series if name not in continued]
-    paths = [period for period in candidates if period is not None]
-    newest = {period.timeline: period.series[-1].name for period in paths}
-    periods = sorted(paths, key=lambda period: (newest[period.timeline], period.last_revision))
+    periods = [period for period in candidates if period is not None]
+    # Order the timelines by their last series, and the periods of a timeline by revision.
+    last_series = {period.timeline: period.series[-1].name for period in periods}
+    periods.sort(key=lambda period: (last_series[period.timeline], period.last_revision))
     return Catalog(target, tuple(periods), series)
 
 

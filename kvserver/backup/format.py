@@ -13,14 +13,14 @@ The objects have these names:
     snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
     users/<series>/<index>-<generation>-<auth revision>-<enabled>[-<since>-<until>]
-    compactions/<series>/<since: revision>-<time>-<compact revision>
-    heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
+    compactions/<series>/<since>-<compact revision>
+    heads/<series>-<start>[-<parent series>-<parent end>]
     timelines/<timeline>
 
 A series is named `<number>-<timeline>-<cluster ID>-<random>`. Objects are ordered by numbers and
 indexes, never by times. Times are Unix milliseconds; only a snapshot has a readable UTC time.
-`since` and `until` are each a revision and a time. For a compaction and for a change of users, the
-name holds all the information.
+`since`, `until`, `start` and `parent end` each have the form `<revision>-<time>`. For a compaction
+and for a change of users, the name holds all the information.
 
 Only the process that started a series writes to it. That process stops writing when it finds the
 head of a later series, or a snapshot of a later timeline. Only heads are updated in place.
@@ -190,8 +190,8 @@ class Origin:
 
     series: str
     start: Point
-    """The cluster's revision and the time when the series began. The series doesn't know when the
-    revisions up to that revision were made."""
+    """The cluster's revision and the time when the series began. The series knows the times of
+    later revisions only."""
     parent: str = ""
     parent_end: Point = BEGINNING
     """The end of the parent when this series began. This series has the later changes."""
@@ -225,7 +225,8 @@ class Head:
     is_stopped: bool = False
     """Whether the runner has shut down cleanly."""
     unread_revision: int = 0
-    """The first stored revision that still waits for the TTL of a lease, or 0."""
+    """The first revision of the oldest `ChangesFile` that still lacks the TTL of a lease, or 0. The
+    next backup process requests the missing TTLs from this revision on."""
 
 
 def list_origins(target: Target, number_min: int = 0) -> list[Origin]:
@@ -255,8 +256,10 @@ def read_head(target: Target, origin: Origin) -> Head:
 
 @dataclass(frozen=True, slots=True)
 class ChangesFile:
-    """A stored object with the changes of the revisions `first` to `last`. It is stored a second
-    time if the TTLs of its leases were read later."""
+    """A stored object with the changes of the revisions `first` to `last`.
+
+    A watch event has a lease's ID but not its TTL, so the backup requests TTLs separately. If they
+    arrive after the object was stored, the object is stored again with them."""
 
     series: str
     last: int

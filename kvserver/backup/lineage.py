@@ -109,7 +109,7 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
 def _check_restored(catalog: Catalog, sample: Sample) -> None:
     """Raise `ForeignBackup` unless the cluster has more revisions than Raft entries. That proves a
     restore, because a cluster that started empty has at least one entry for each revision."""
-    if sample.surplus_max >= 0:
+    if sample.surplus_max >= 0:  # the surplus is the Raft index minus the revision
         raise ForeignBackup(
             f"the cluster {sample.cluster_id:x} may have started empty: restore it from "
             f"{catalog.target.url} with --new-cluster, or back it up to another URL"
@@ -142,7 +142,10 @@ def _why_timeline_ends(catalog: Catalog, sample: Sample, comparison: Comparison)
 
 
 def _has_log_gone_back(series: Series, sample: Sample) -> bool:
-    """Whether the cluster has begun a new Raft log since the end of a series, as in a restore."""
+    """Whether the cluster has begun a new Raft log since the end of a series, as in a restore.
+
+    The *surplus* is the cluster's Raft index minus its revision. Each new revision needs a Raft
+    entry, so the surplus never falls while the cluster keeps its log."""
     return series.origin is not None and sample.surplus_max < series.head.surplus_min
 
 
@@ -188,7 +191,8 @@ def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
 
     - The clock was set back. The times in a period must never decrease.
     - The clock was set back earlier, and has now been corrected. The period must not cover the time
-      that the correction skipped."""
+      that the correction skipped. For example, an older period ends at 12:00, the newest period
+      ends at 11:05, and the clock now shows 12:05."""
     newest = catalog.periods[-1]
     ends = (period.end for period in catalog.periods[:-1])
     step = CLOCK_STEP_SECONDS_MAX  # also covers that the time of a snapshot is rounded up
@@ -242,7 +246,9 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
         lacks_many_keys = _lacks_many_keys(stored, live)
     return Comparison(
         differs=differs or snapshot.revision < last,
-        has_new_log=revisions > max(entries, 0),  # with equal revisions, a member may just lag
+        # `entries` can be negative if the snapshot comes from a lagging member. Without new
+        # revisions, that doesn't prove a restore.
+        has_new_log=revisions > max(entries, 0),
         is_compacted=snapshot.compact_revision > last,
         lacks_many_keys=lacks_many_keys,
     )

@@ -18,7 +18,8 @@ class Policy:
     """The time between two snapshots."""
     retention: Retention = ONE_WEEK
     upload_seconds: float = 2.0
-    """The time between two uploads of changes. The revision is sampled twice as often."""
+    """The time between two uploads of changes. The cluster's current revision is read twice in this
+    time."""
     unobserved_seconds_max: float = 10.0
     """If the cluster doesn't answer for longer than this, the current series (a recording without a
     break) ends."""
@@ -29,9 +30,11 @@ class Policy:
     finishing the upload of a snapshot."""
     pending_bytes_max: int = PENDING_BYTES_MAX
     restored_from: int = 0
-    """The ID that the cluster had before a restore, or 0. Normally, a target whose newest backup
-    has another cluster ID is refused. If that backup has this ID, the target is accepted, provided
-    that the cluster was really restored and didn't start empty."""
+    """The ID that the cluster had before a restore, or 0.
+
+    Normally, a backup refuses to write to a target that belongs to another cluster ID. This field
+    lets a restored cluster continue in its old target. A cluster that started empty is still
+    refused."""
 
     @property
     def poll_seconds(self) -> float:

@@ -19,7 +19,10 @@ log = logging.getLogger(__name__)
 
 
 class Progress:
-    """What a runner has achieved, and what currently fails. Any thread may read it."""
+    """The progress and the current errors of a backup's `Runner`. Any thread may read it.
+
+    Errors are kept by activity, such as "watch" or "upload", until that activity succeeds. `error`
+    also reports if the cluster's revision hasn't been read for `unobserved_seconds_max`."""
 
     def __init__(self, clock: Clock, unobserved_seconds_max: float) -> None:
         self._clock = clock

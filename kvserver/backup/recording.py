@@ -110,6 +110,7 @@ class Recording:
         self._observed = first
         self._last_contact_at = first.asked
         if parent and parent.revision < first.revision:
+            # The recording begins after the oldest sample, so add a sample for the parent's end.
             earlier = replace(first, revision=parent.revision, asked=parent.time)
             self._samples.insert(0, replace(earlier, compact_revision=parent.compact_revision))
         self._pending: deque[Revision] = deque()
@@ -157,6 +158,7 @@ class Recording:
             if self.ended.is_set():
                 return
             if sample.revision == last.revision:
+                # Keep the earlier `answered`: it is when a sample first showed this revision.
                 self._samples[-1] = replace(sample, answered=last.answered)
             else:
                 self._samples.append(sample)
@@ -202,6 +204,7 @@ class Recording:
                 self._pending.append(Revision(number, self._time_ms(number, now), data, ttls))
                 self._pending_bytes += _size(self._pending[-1])
             elif number == self._stored:
+                # The watch has repeated the last stored revision, whose digest may be unknown.
                 self._stored_digest = digest
             self.received = number
             self._received_digest = digest

@@ -262,7 +262,8 @@ class State:
         - Each key's newest record up to `revision`, unless it is a deletion before `revision`.
 
         A record of the second kind is omitted if its key changed again at or before the revision
-        `superseded_by`. For an ordinary compaction, pass `revision` for both parameters."""
+        `superseded_by`. For an ordinary compaction, pass `revision` for both parameters. `hash_kv`
+        passes the revision that it hashes as `superseded_by`."""
         files = self.moment.changes
         if revision <= 0:
             yield from self.records(files, self.moment.revision)
@@ -275,6 +276,7 @@ class State:
                     is_gone = is_tombstone(position) and main_of(position) < revision
                     key = kv_pb2.KeyValue.FromString(record).key
                     newest.set(key, None if is_gone else position)
+            # Read the records a second time, but skip the files in which no record is kept.
             files = tuple(
                 file
                 for file in files
@@ -352,7 +354,10 @@ class State:
 
     def _users(self) -> Users:
         """Return the users and roles to restore, and add a note if they are uncertain. `users.py`
-        describes the rules."""
+        describes the rules.
+
+        A *change* records only that the users got a new version. A *copy* contains the users of one
+        version. The time of a change is approximate, so several `changes` may fit the moment."""
         moment = self.moment
         stored = users_in(self.image)
         try:
@@ -371,6 +376,7 @@ class State:
         version = AuthVersion(
             max(versions).revision, any(candidate.is_enabled for candidate in versions)
         )
+        # If the backup has no copy that is old enough, use the snapshot's users as that copy.
         if not copy_files or copy_files[0].state > changes[0].state:
             copies.insert(0, stored)
         if not copy_files or copy_files[-1].state < changes[-1].state:
@@ -396,6 +402,7 @@ class State:
         moment = self.moment
         text = ""
         for change, following in pairwise(file for file in files if not file.is_copy):
+            # The last whole second, in Unix time, before the following change can have happened.
             second = (following.since.time_ms - 1) // 1000
             since = max(change.until.time, moment.period.start)
             if change.state in copied and since <= second <= moment.time:

@@ -77,9 +77,10 @@ def _protected_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> 
     for period in catalog.periods:
         series = period.series[0]
         first = period.snapshots[0]
-        begins_alone = first.index == 0 and series.origin and not series.origin.parent
-        # Changes from before the first snapshot show that an earlier snapshot is missing.
-        if is_recent(first.name) and series.head.revision and not begins_alone:
+        never_had_earlier_snapshot = first.index == 0 and series.origin and not series.origin.parent
+        # When retention deletes a snapshot, it also deletes the changes up to the next snapshot,
+        # except the last change of users. If more is left, an earlier snapshot has gone missing.
+        if is_recent(first.name) and series.head.revision and not never_had_earlier_snapshot:
             changes = next(format.list_changes(catalog.target, series.name), None)
             users = _user_changes_before(catalog.target, series.name, first.revision)
             if (changes and changes.last <= first.revision) or len(users) > 1:
@@ -92,7 +93,7 @@ def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
     """Check a snapshot's digest without a temporary file, because the disk may be full. `_hour` is
     part of the cache key: retention may run every minute, but the check runs once an hour."""
     digest = hashlib.sha256()
-    stored = b""
+    stored = b""  # the last bytes read; a snapshot ends with the digest of its other bytes
     for chunk in target.chunks(snapshot.name):
         data = stored + chunk
         digest.update(data[: -format.DIGEST_BYTES])

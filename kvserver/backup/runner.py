@@ -197,11 +197,12 @@ class Runner:
         self.progress.gaps += 1
 
     def _request_missing_ttls(self, catalog: Catalog, place: lineage.Place) -> UnreadLeases:
-        """Ask for the TTLs that the previous runner hasn't stored."""
+        """Request the lease TTLs that the previous runner didn't store before it stopped. Return
+        each file of changes that lacks TTLs, paired with its request."""
         requests: UnreadLeases = []
-        first = place.parent.head.unread_revision if place.parent else 0
-        if first:
-            for file in catalog.newest().changes_after(first - 1):
+        unread_revision = place.parent.head.unread_revision if place.parent else 0
+        if unread_revision:
+            for file in catalog.newest().changes_after(unread_revision - 1):
                 with suppress(Damaged):
                     changes = format.read_changes(self.target, file)
                     leases = {event.kv.lease for event in changes.events}
@@ -218,8 +219,9 @@ class Runner:
         last = recorded[-1] if recorded else None
         if not (last and last.origin) or last.head.is_stopped or last.name in self._own_series:
             return
-        # Without a writer, this runner applies no retention to the other runner's backup.
+        # Don't delete the other runner's backups: retention runs only while `_writer` is set.
         self._writer = None
+        # A runner stores its progress in the *head* of its series. See if the head still changes.
         await self._pause(STALLED_UPLOAD_INTERVALS * self.policy.upload_seconds)
         with suppress(Damaged):
             if await in_thread(format.read_head, self.target, last.origin) != last.head:

@@ -102,9 +102,11 @@ class SeriesWriter:
     ) -> str:
         """Record the series `name` until it ends or `stopping` is set, and return why it has ended.
 
-        `earlier_sample` is the sample from which `place` was chosen; the cluster must not have gone
-        back since then. Raises `BackupError` or `CallFailed` if the series can't begin, or if its
-        last changes can't be stored."""
+        `place` names the parent, which was chosen based on `earlier_sample`. If the cluster has
+        been restored or replaced since that sample, the series can't begin.
+
+        Raises `BackupError` or `CallFailed` if the series can't begin, or if its last changes can't
+        be stored."""
         await self._begin(name, place.parent, earlier_sample)
         # Start sampling before the first write, because the target may be slow.
         self._spawn(self._sample_regularly)
@@ -128,6 +130,7 @@ class SeriesWriter:
     async def _begin(self, name: str, parent: Series | None, earlier_sample: Sample) -> None:
         self._member_ids = await in_thread(self._source.member_ids)
         first = await in_thread(self._source.sample, earlier_sample.compact_revision)
+        # The surplus is the Raft index minus the revision. Only a restore makes it fall.
         is_behind = (
             first.revision < earlier_sample.revision
             or first.surplus_max < earlier_sample.surplus_min
@@ -436,7 +439,9 @@ class SeriesWriter:
             before = recording.head().revision
             await self._wait(may_upload, seconds)
             await self._upload()
-            if not before < recording.head().revision < last:
+            stored = recording.head().revision
+            has_advanced = stored > before
+            if stored >= last or not has_advanced:
                 break
         if last and self.unread_leases:
             _, ttls = self.unread_leases[-1]

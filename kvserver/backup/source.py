@@ -127,6 +127,8 @@ class Source:
             clock_offset=clock_offset,
             compact_revision=compacted,
             auth=auth,
+            # The surplus is the Raft index minus the revision. Writes continue between the calls,
+            # so only its bounds are known.
             surplus_min=status.raftIndex - client.revision(),
             surplus_max=status.raftIndex - min(header.revision, status.header.revision),
         )
@@ -184,6 +186,7 @@ class Source:
         """Yield the chunks of a member's snapshot. The download uses a separate connection, so that
         it doesn't delay the samples on a slow link."""
         preparation_seconds = self._client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN
+        # `due` is the time at which the next chunk is expected.
         due = self.clock.monotonic() + preparation_seconds
         has_ended = threading.Event()
         has_stalled = threading.Event()

@@ -4,9 +4,10 @@ A watch doesn't report changes of users, and only a snapshot has their password 
 backup regularly reads the users' version (`AuthVersion`), and downloads a snapshot when that
 version has changed.
 
-A restored cluster can have the same version with other users. So after an interruption, the backup
-reuses the users that it has stored only if the cluster hasn't begun a new Raft log, and only until
-it has downloaded the next snapshot.
+A restored cluster can reach the same version again with different users. So after an interruption
+of the backup, an equal version doesn't prove that the stored users are current. The backup reuses
+them only if the cluster's Raft log shows no restore. Even then, it downloads a new snapshot to
+replace them.
 
 A restore to some moment chooses the users as follows:
 

@@ -91,7 +91,8 @@ def listed_problems(catalog: Catalog) -> Iterator[str]:
     for series in catalog.series.values():
         indexes = {file.index for file in format.list_users(catalog.target, series.name)}
         first = min(indexes, default=0) if series.snapshots else 0  # retention deletes the oldest
-        if not indexes >= set(range(first, series.head.users_files)):
+        expected_indexes = set(range(first, series.head.users_files))
+        if not indexes >= expected_indexes:
             yield f"a file is missing in {catalog.target.url}/users/{series.name}"
 
 
@@ -110,10 +111,13 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
 
 
 def _problems(period: Period) -> Iterator[str]:
+    """Apply the recorded changes to each snapshot of `period`, and compare the resulting keys with
+    the next snapshot. Yield a sentence for each difference, and each damaged or missing file."""
     try:
         first = period.snapshots[0]
         series = period.series[0]
         start = format.Point.at(first.revision, first.time)
+        # This raises `Damaged` if a users file for the start of the period is missing.
         Moment(period, first, first.revision, first.time, (), series, start).users_files()
     except Damaged as error:
         yield str(error)

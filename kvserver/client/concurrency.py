@@ -66,8 +66,10 @@ PLACES_MAX = 32
 """How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
 of the queue slower."""
 UNCHECKED_SECONDS_MAX = 2.0
-"""If a client's waiters keep giving up before they have read the queue, one of its places may hold
-the lock unnoticed, and block all other clients. After this time, the client gives up its places."""
+"""How long a client keeps its places while none of its waiters reads the lock's queue.
+
+This happens if each waiter times out or is cancelled before its read is answered. One of the places
+could then hold the lock unnoticed, and block all other clients."""
 CLIENT_PLACES = 128
 """How many places a client divides among its locks with several waiters. Each lock gets at
 least one place. Without this limit, thousands of leases could delay the renewals of held locks."""
@@ -116,6 +118,7 @@ class _ContendedLocks(set["_Waiters"]):
         super().__init__()
 
     def stop_if_idle(self) -> bool:
+        """Return True, because there is no thread to stop before a fork (`Transport.shared`)."""
         return True
 
 
@@ -226,6 +229,7 @@ class _Waiters:
         return places
 
     def stop_if_idle(self) -> bool:
+        """Return True, because there is no thread to stop before a fork (`Transport.shared`)."""
         return True
 
 
@@ -343,8 +347,10 @@ class _Holder:
                 "this lock or lease is in use until `release` is called, even if it was lost: "
                 "use a separate object for each `acquire`, or share it only in `with` blocks"
             )
-        is_own = self._current in _entered.get() or running_loop()
-        if self._block_owner is _caller() and is_own and deadline == math.inf:
+        # A block that waits for itself would deadlock. Without an event loop, the same thread isn't
+        # proof that the caller is inside the block (see `_entered`).
+        is_inside_block = self._current in _entered.get() or running_loop()
+        if self._block_owner is _caller() and is_inside_block and deadline == math.inf:
             raise RuntimeError("this lock or lease is already held, and isn't reentrant")
 
     async def _obtain_shared(self, use: _Use, deadline: float) -> Session | None:
@@ -364,14 +370,16 @@ class _Holder:
     async def _new_session(self, use: _Use, deadline: float) -> tuple[Session, Any]:
         """Give the use a session, and return it with the result of `_begin`."""
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
-        # With a timeout of 0, the deadline has already passed. In that case, wait for the semaphore
-        # for up to the client's timeout.
+        # A semaphore limits how many sessions start at once. With a timeout of 0, the deadline has
+        # already passed, so the wait for the semaphore may last up to the client's timeout.
         queued_until = deadline_in(self._client._seconds if monotonic() >= deadline else 0.0)
         semaphores = self._client.transport.semaphores
         name = Session, self._client._endpoint
 
         async def begin() -> Any:
             nonlocal answer_by
+            # The wait for the semaphore may have used up the time for the response. Allow a full
+            # attempt from now, but don't extend the time beyond `queued_until`.
             answer_by = max(answer_by, min(monotonic() + ATTEMPT_SECONDS, queued_until))
             return await self._begin(session, answer_by)
 
@@ -610,6 +618,7 @@ class _LockBase(_Holder):
         release the lock for other clients, wait for the end of that block, and queue again."""
         while session := await self._obtain(use, deadline):
             self._uses.append(use)
+            # Keep the lock while waiting only if the earlier block has already begun its release.
             earlier = self._uses[0].session
             is_ending = earlier and earlier.is_held and earlier.released_at is not None
             is_current = await use.wait_in(self._uses, deadline if is_ending else 0)
@@ -694,6 +703,8 @@ class _LockBase(_Holder):
         await transport.semaphores.run(waiters, 1, check, answer_by)
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
+        """Grant the session's lease, and add its key to the lock's queue. Return the `TxnResponse`,
+        or None if the lease has already ended."""
         await session.grant(answer_by)
         key = session.key = b"%s%x" % (self._prefix, session.id)
         put = Put(key, self._value, session.id)

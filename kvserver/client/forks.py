@@ -32,9 +32,14 @@ class Forkable(Protocol):
     @property
     def has_channels(self) -> bool: ...
     @property
-    def has_shared_parts(self) -> bool: ...
-    def stop_if_idle(self) -> bool: ...
-    def begin_in_child(self) -> object: ...
+    def has_shared_parts(self) -> bool:
+        """Whether the client is open, and has parts that its calls share (`Transport.shared`)."""
+
+    def stop_if_idle(self) -> bool:
+        """Begin to stop the client's threads and channels. Return False if the client is in use."""
+
+    def begin_in_child(self) -> object:
+        """Replace the channels and shared parts of the parent process, and return the old ones."""
 
 
 is_grpc_usable = True

@@ -159,7 +159,8 @@ class KeyCalls(Calls):
         except CallFailed as failure:
             if isinstance(failure, Unavailable | Denied):
                 raise
-        # etcd's gRPC proxy ends the call above without a response, so try again with a stream.
+        # etcd's gRPC proxy ends the call above without a response, so try again with a stream that
+        # stays open. That call blocks, so it runs in a thread.
         at_proxy = self.read(renewal_at_proxy, request)
         return await result_of(in_thread(lambda: run(at_proxy)))
 

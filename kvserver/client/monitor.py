@@ -100,7 +100,9 @@ class KnownCluster:
     cluster_id: int = 0
     token: str | None = field(default=None, repr=False)
     readable_key: bytes = b""
+    """The key of the last successful Range, or a watched key. Probes read this key."""
     written_key: bytes = b""
+    """The key of the last write. Probes read this key if there is no `readable_key`."""
 
     def is_foreign(self, cluster_id: int | None) -> bool:
         """Whether `cluster_id` differs from the ID of the client's cluster. False if either ID is
@@ -131,8 +133,8 @@ class Monitor:
         self._reported_ids: set[int | None] = set()
         self._pending: set[PendingCall] = set()
         self._fresh_until: dict[int, float] = {}
-        """At most one entry: a value of `Channels.moves`, and the time until which `is_fresh` is
-        true. A move changes `Channels.moves`, so the entry doesn't apply to the new member."""
+        """The time until which `is_fresh` is true, in at most one entry. The key is the number of
+        moves so far (`Channels.moves`), so the time no longer applies after the next move."""
         self._next_result = Inbox[CheckResult]()
         self._wakeups = Inbox[None]()
         self._is_requested = False
@@ -143,8 +145,8 @@ class Monitor:
         # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
         self._lock = threading.RLock()
         self._thread_token: object = None
-        """A token that identifies the current thread. If an exception interrupts the start of a
-        thread, its token isn't stored here, and that thread exits at once."""
+        """An object that identifies the monitor's thread, or None. If an exception interrupts the
+        start of a thread, its token isn't stored here, and that thread exits at once."""
         self._process = 0
 
     # For any thread
@@ -183,7 +185,9 @@ class Monitor:
             self._is_requested = True
             self._wakeups.put(None)
             result = self._next_result
-            if not self._start_thread():  # let an exit handler make its calls without a probe
+            if not self._start_thread():
+                # No thread can probe while the interpreter exits. Assume that the member is
+                # serving, so that exit handlers can still make calls.
                 self._publish(CheckResult(Health.SERVING))
             return result
 
@@ -457,7 +461,9 @@ class _Candidate:
     def has_result(self) -> bool:
         """Whether `health` is known: a probe has ended, and the cluster ID has arrived if it is
         needed."""
-        return self._probe_health is self.health
+        if self._probe_health is None:
+            return False
+        return self._probe_health is Health.NO_ANSWER or self.cluster_id is not None
 
     @property
     def is_foreign(self) -> bool:

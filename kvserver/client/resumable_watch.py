@@ -317,8 +317,10 @@ class _SharedStream:
         time, because a refusal doesn't say which watch was refused."""
         self._ids = count(FIRST_CHOSEN_ID)
         self._thread_token: object = None
-        """A token that identifies the current thread. If an exception interrupts the start of a
-        thread, its token isn't stored here, and that thread exits at once."""
+        """Identifies the thread that may read the stream; None if there is no such thread.
+
+        An exception such as KeyboardInterrupt can interrupt `add` after it has started a thread.
+        That thread doesn't find its token here and exits, so there are never two readers."""
         self._pause_seconds = PAUSE_SECONDS
         self._tick_at = 0.0
         self._used_at = 0.0
@@ -602,13 +604,14 @@ class _SharedStream:
                 raise cancellation_error(response, endpoint)
             self._check_history(watch, response.header)
         except CallFailed as error:
-            is_refusal = response.canceled and self._transport.config.user
-            if is_refusal and self._needs_new_token(watch, error):
+            can_sign_in = bool(self._transport.config.user)
+            if response.canceled and can_sign_in and self._needs_new_token(watch, error):
                 if self._new_token_at == math.inf:
                     self._new_token_at = monotonic() + self._pause_seconds
                     self._pause_seconds = min(self._pause_seconds * 2, TOKEN_PAUSE_SECONDS_MAX)
                 return
             if is_member_at_fault(error) or (self._may_recover(error) and not response.canceled):
+                # Reopen the whole stream. Any other error ends only this watch.
                 raise
             self._end(watch, error)
             return

@@ -32,10 +32,12 @@ class Semaphores:
         """Wait until fewer than `count_max` calls with this `name` are in progress, then run
         `call`. Waiting calls start in the order of their arrival.
 
-        Raises `Unavailable` if the call can't start before the monotonic time `start_by`."""
+        Raises `Unavailable`, a kind of `CallFailed`, if the call can't start before the monotonic
+        time `start_by`."""
         if is_blocking.get():  # each blocking call has its own thread
             return await call()
-        loop = None if wake_job.get() else asyncio.get_running_loop()
+        is_background_job = wake_job.get() is not None
+        loop = None if is_background_job else asyncio.get_running_loop()
         semaphore = self._in_use.setdefault((loop, name), _Semaphore(count_max))
         turn = semaphore.join()
         try:

@@ -114,9 +114,11 @@ class Session:
         self.ttl_seconds = ttl_seconds
         self.key = b""
         self.is_key_exposed = False
-        """Whether the application knows the key, and may have put it without the lease."""
+        """Whether the application has asked for the key's name. It may then have written the key
+        without the lease, so the key is deleted separately after the revocation."""
         self.revision = 0
         self.expires_at = math.inf
+        """The monotonic time at which the lease counts as expired; infinite until it is granted."""
         self.ended = Inbox[None]()
         self.revoked = Inbox[None]()
         self.wakeups = Inbox[bool]()
@@ -124,6 +126,7 @@ class Session:
         self.check: Future[Any] | None = None
         """For a waiter: a read of the lock's keys, whose result hasn't been used yet."""
         self.is_being_checked = False
+        """For a waiter: whether a read of the lock's keys is running or was interrupted."""
         self.is_held = False
         self.released_at: float | None = None
         self.was_lease_missing = False
@@ -134,6 +137,7 @@ class Session:
         self._process = os.getpid()
         self._is_revocation_answered = False
         self._caller_gave_up = Inbox[None]()
+        """Signals that the caller's own attempt to revoke the lease has ended or was skipped."""
 
     @property
     def is_lost(self) -> bool:
@@ -173,7 +177,7 @@ class Session:
             except CallFailed as failure:
                 if not failure.message.endswith("lease already exists"):
                     raise
-                ttl = 0
+                ttl = 0  # an earlier attempt has granted the lease; 0 forces the renewal below
             # After a slow or repeated grant, the expiry is uncertain, so renew the lease now.
             if monotonic() - sent_at > ttl / 3:
                 sent_at = monotonic()

@@ -52,6 +52,7 @@ def grpc_loop() -> Loop:
     running loop at a time, and its thread doesn't survive a fork. Further loops and child processes
     therefore use the futures of an ordinary channel."""
     global _grpc_loop, _grpc_loop_process
+    # Blocking calls and background jobs run their coroutines without asyncio (waiting.py).
     if is_blocking.get() or wake_job.get():
         return None
     process = os.getpid()
@@ -77,8 +78,8 @@ class Stubs:
         self.is_closed = False
         # `Channels` updates the next three attributes.
         self.calls = 0  # the number of calls in progress
-        self.has_failed = False
-        self.has_reads = False
+        self.has_failed = False  # whether the last call failed because of this member
+        self.has_reads = False  # whether this channel was opened for reads and watches
         self.kv = self._service(rpc_pb2, "KV")
         self.watch = self._service(rpc_pb2, "Watch")
         self.lease = self._service(rpc_pb2, "Lease")

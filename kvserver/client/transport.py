@@ -192,7 +192,8 @@ class Transport:
         return True
 
     def begin_in_child(self) -> object:
-        """Replace the parts that belong to the parent process, and return them."""
+        """Give the transport new channels and helpers in a forked child process. Return the
+        parent's objects, which the caller keeps so that the child doesn't free them."""
         channels = self._channels
         inherited = channels, [*self._shared.values()]
         self._begin_in_process(channels.config)
@@ -232,7 +233,9 @@ class Transport:
 
     def check_idle_watch(self, watched_key: bytes) -> None:
         """Start a check of the current member. Also replace an expired auth token, because a client
-        that only watches makes no call that would replace it."""
+        that only watches makes no call that would replace it.
+
+        The check reads `watched_key`, because the user is known to have permission for that key."""
         self._known.readable_key = watched_key or self._known.readable_key
         if self.monitor.is_token_rejected and self.config.user and not self.config.token:
             self.monitor.is_token_rejected = False
@@ -251,7 +254,9 @@ class Transport:
 
         Each method and member has a separate semaphore. So a call that needs no quorum doesn't wait
         behind calls that need one, and no call waits behind calls to a failed member."""
-        name = type(request), getattr(request, "serializable", False), self._channels.moves
+        is_serializable = getattr(request, "serializable", False)
+        # The number of moves stands for the current member.
+        name = type(request), is_serializable, self._channels.moves
         call = partial(self._send_when_ready, send, deadline)
         # Start no call in the last fifth of its timeout, because a write that times out has an
         # unknown outcome.
@@ -319,8 +324,11 @@ class Transport:
         return str(self.endpoint) != refusal.endpoint and not _is_too_late_to_retry(deadline)
 
     def _require_current_token(self, metadata: Metadata) -> None:
-        """Raise `Denied` if the token in `metadata` has been discarded, as after a restore, so that
-        `with_token` signs in again. etcd wouldn't answer a call with the old cluster's token."""
+        """Raise `Denied` if the client has discarded the token in `metadata`. `with_token` then
+        signs in again.
+
+        The client discards its token after a restore, for example. A restored etcd wouldn't answer
+        a call with the old token."""
         token = dict(metadata).get("token")
         if token and token not in (self.config.token, self._known.token):
             message = "the auth token is no longer valid"
@@ -593,7 +601,8 @@ class Transport:
             # `grpc.aio` cancels the calls of a closed channel.
             if stubs.is_closed and task and task.cancelling() == cancellations:
                 raise self._closed(stubs, is_sent_write=is_write) from None
-            # `grpc.aio` drops anyio's cancellation exception. Suspend, so anyio raises it again.
+            # The caller may have cancelled the call with the library anyio, whose exception
+            # `grpc.aio` drops. Yield to the event loop, so that anyio raises its exception again.
             await asyncio.sleep(0)
             raise
         except BaseException:

@@ -138,8 +138,9 @@ class Background:
         self._jobs: dict[Job, None] = {}
         self._ready = Inbox[Job | None]()
         self._thread_token: object = None
-        """A token that identifies the current thread. If an exception interrupts the start of a
-        thread, its token isn't stored here, and that thread exits at once."""
+        """Identifies the only thread that may run the jobs, or is None if there is no such thread.
+        An exception can interrupt `start` after it has created a thread. That thread doesn't find
+        its token here, and exits at once."""
         self._idle_until = 0.0
         self._idle_seconds = IDLE_SECONDS
 
@@ -169,8 +170,8 @@ class Background:
         """Continue each job when it is woken or its timeout is due, until no jobs are left."""
         # For each job, a function that runs it until its next wait and returns the wait's deadline.
         started: dict[Job, Callable[[], float]] = {}
-        due: dict[Job, float] = {}
-        check_at = math.inf
+        due: dict[Job, float] = {}  # the deadline of each job's current wait
+        check_at = math.inf  # when to look for expired deadlines again
         while True:
             with self._lock:
                 if (

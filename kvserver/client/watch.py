@@ -76,6 +76,8 @@ class _Watch:
         unread = []
         if self._updates and not self._error:
             unread = list(self._updates.updates.items)
+        # Unread progress reports count too, up to the first update of another kind. An update's
+        # `revision` is the first revision that hasn't been delivered completely.
         for update in unread:
             if not isinstance(update, Progress | Resuming):
                 break

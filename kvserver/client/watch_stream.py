@@ -83,7 +83,9 @@ class WatchStream:
         self._revision = 0
         self._requested_keys = deque[bytes]()
         self._watched_key = b""
+        """The key of the latest accepted watch. Probes use it, because the user may read it."""
         self.polls_progress = False
+        """Set this to send a progress request after every `PROGRESS_SECONDS` without a request."""
         self._progress_requests = 0
         self.progress_requests_before_create = 0
         """How many progress requests were sent before the last create request."""
@@ -184,6 +186,7 @@ class WatchStream:
             self._transport.check_idle_watch(self._watched_key)
 
     def _call_is_active(self) -> bool:
+        # gRPC's thread can get here before `__init__` has assigned `_call`.
         call = getattr(self, "_call", None)
         return call is None or bool(call.is_active())
 

@@ -33,7 +33,8 @@ GATES = {
 """The feature gates and their defaults (spec/config.md §2.8). A gate that is off by default is
 called alpha, and a gate that is on is called beta."""
 META_GATES = {"AllAlpha": False, "AllBeta": True}
-"""Feature gates that switch all alpha (default False) or all beta (default True) gates at once."""
+"""Feature gates that switch a group of gates at once. Each value selects the group by its default:
+`AllAlpha` switches the gates that are False in `GATES`."""
 
 
 class Kind(NamedTuple):

@@ -239,7 +239,8 @@ class PeerApp:
             SIZE_HEADER: str(self._store.backend.size_in_use_bytes),
             HISTORY_HEADER: str(self._history_id()),
         }
-        if revision < 0:  # a damaged member requests revision -1
+        # Before its repair, a damaged member requests revision -1, because it needs no hash.
+        if revision < 0:
             headers[LOG_HEADER] = str(replay_bytes(self._node))
         if len(revision_key) in REVISION_KEY_LENGTHS:
             rows = self._store.backend.scan(revision_key, revision_key + b"\0", 1)

@@ -30,6 +30,7 @@ RETRY_SECONDS: Final = REQUEST_TIMEOUT_BASE_SECONDS + 2 * ELECTION_SECONDS
 """Time after which revoking an expired lease is proposed again (spec/lease.md E2). By then the
 first proposal has timed out."""
 SPREAD_LEASES_MIN: Final = 1000
+"""The number of leases from which a new leader spreads their expiries over time."""
 SPREAD_PER_SECOND: Final = 750
 """A new leader postpones lease expiries so that about this many fall into one second. The value is
 three quarters of the maximum revocation rate (spec/lease.md P2)."""
@@ -200,6 +201,7 @@ class Lessor:
             return None
         ttl = lease.ttl_seconds
         deadline = lease.deadline = now + ttl
+        # `queued_at` is the time at which `_deadlines` next checks this lease.
         if deadline < lease.queued_at:
             self._deadlines.queue(lease_id, lease, deadline)
         self.renewed_total += 1

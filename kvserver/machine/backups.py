@@ -29,6 +29,7 @@ SILENCE_SECONDS = 10.0
 """How long a backup may store nothing before it counts as stopped. A running backup stores its
 position every two seconds."""
 RESTORED_FROM = "BACKUP_RESTORED_FROM"
+"""The variable of `backup.env` that holds the old cluster's hexadecimal ID after a restore."""
 
 
 def credentials_in(variables: Mapping[str, str]) -> dict[str, str]:
@@ -175,9 +176,12 @@ def is_being_recorded(backup: Mapping[str, str]) -> bool:
     while periods := catalog_of(backup).periods:
         last = periods[-1]
         if first_end is None:
-            first_end = last.end  # in the future if the backup's clock was ahead
+            first_end = last.end
+        # The end time is in the future if the clock of the backup's machine was ahead. The silence
+        # then counts from `started_at`, and the end time must advance beyond `first_end`.
         silent_seconds = SystemClock.wall() - min(last.end, started_at)
-        if last.end > max(started_at, first_end) + 1:  # a snapshot's time is rounded up
+        # Ignore an advance of up to one second, because a snapshot's time is rounded up.
+        if last.end > max(started_at, first_end) + 1:
             return not last.series[-1].head.is_stopped
         if last.series[-1].head.is_stopped or silent_seconds > SILENCE_SECONDS:
             return False

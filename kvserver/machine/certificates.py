@@ -15,22 +15,22 @@ def renew_certificates(machine: Machine) -> list[str]:
     """Issue the certificates that are missing or in the last third of their lifetime, and return
     their names. The programs read them without a restart."""
     state = machine.state
-    clients = state.authorities.client
-    # A certificate signs in as the user in its common name. The members' common name contains a
-    # space, so that it doesn't match a user.
+    client_ca = state.authorities.client
+    # A client is signed in as the user that its certificate's common name specifies. A member's
+    # common name contains a space, so that it doesn't match a user.
     member = f"member {state.name}"
     hosts = [state.address, state.name, "127.0.0.1", "localhost"]
     # List all addresses of this machine, because a peer must connect from an address in its
     # certificate, and the routing table chooses that address.
     peer_hosts = sorted({state.address, "127.0.0.1", *machine.system.addresses()})
     wanted = [
-        ("server", clients, member, hosts, SERVER_USER),
+        ("server", client_ca, member, hosts, SERVER_USER),
         ("peer", state.authorities.peer, member, peer_hosts, SERVER_USER),
-        ("root", clients, "root", [], "root"),
+        ("root", client_ca, "root", [], "root"),
         # The console and the backup sign in as root. Separate users would need the role root
         # anyway, and their names could conflict with users in restored data.
-        ("console", clients, "root", [], CONSOLE_USER),
-        ("backup", clients, "root", [], CONSOLE_USER),
+        ("console", client_ca, "root", [], CONSOLE_USER),
+        ("backup", client_ca, "root", [], CONSOLE_USER),
     ]
     renewed = []
     for name, authority, common_name, names, group in wanted:

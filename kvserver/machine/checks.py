@@ -97,10 +97,12 @@ def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None
 def check_clock_against_backup(machine: Machine, periods: Sequence[Period]) -> None:
     """Raise `CommandFailed` if this machine's clock is too far behind to restore a backup.
 
-    A restore computes the new cluster's first revision from the clock. If that revision isn't
-    safely above the revisions in the backup's `periods`, the clock must at least be past the
-    backup's end. Otherwise the times aren't compared, because the backup's clock may have been
-    ahead."""
+    A restore computes the new cluster's first revision from the clock. The clock is accepted in
+    two cases:
+
+    - That revision is safely above all revisions in the backup's `periods`. The backup's times are
+      then ignored, because the clock that recorded them may have been ahead.
+    - The clock shows a time after the backup's end."""
     last_used_revision = max(period.last_revision for period in periods) + UNRECORDED_REVISIONS
     if machine.system.now() <= REVISION_EPOCH_SECONDS + last_used_revision / REVISIONS_PER_SECOND:
         check_clock_is_after(machine, periods[-1].end, "the backup ends")

@@ -66,7 +66,8 @@ def _new_cluster_steps(machine: Machine, address: str, name: str, backup_url: st
     address = checks.checked_address(machine, address)
     name = checks.choose_name(machine, name, None)
     checks.check_ports(machine, address, runs_console=True)
-    # A restore computes its revision from the time since this date.
+    # Reject a clock that shows a time before 2025. A later restore would fail with such a clock,
+    # because it computes its revision from the seconds since the start of that year.
     checks.check_clock_is_after(machine, REVISION_EPOCH_SECONDS, "Keydeck's revisions begin")
     backup = backups.chosen_backup(machine, {}, backup_url, set())
 

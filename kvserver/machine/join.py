@@ -64,6 +64,7 @@ def join_steps(
     authorities = invitation.authorities
     checks.check_clock_is_after(machine, invitation.created_at, "the invitation was made")
     checks.check_replaceable(machine, authorities)
+    # The state that an earlier command left on this machine, if it has the invitation's CAs.
     earlier = machine.state_with(authorities)
     settings = find_settings(authorities, invitation.settings)
     state = State(
@@ -115,8 +116,10 @@ def join_steps(
 
 
 def _refuse_to_leave_working_cluster(earlier: State, invited: State) -> None:
-    """Fail if this machine belongs to another cluster that still has a quorum. A restore changes
-    the cluster's ID, so two clusters can have the same CAs."""
+    """Fail if this machine belongs to another cluster that still has a quorum.
+
+    `earlier` and `invited` have the same CAs, but may still be different clusters: a restored
+    cluster keeps the CAs and gets a new ID."""
     cluster_id = earlier.settings.cluster_id
     is_other = cluster_id != invited.settings.cluster_id
     if is_other and observe(earlier.authorities, [earlier.address], cluster_id).has_quorum:

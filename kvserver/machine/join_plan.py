@@ -60,10 +60,11 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
     replaced = _find_replaced(health, candidate, local_member)
     is_voter = local_member is not None and _has_data_of_voter(candidate, local_member)
     if is_voter and replaced is local_member:
+        # `--replace` names the voter whose data is on this machine.
         if not candidate.is_running:
-            is_voter = False
+            is_voter = False  # remove the stopped voter, and join as a new member
         elif candidate.is_repeated:
-            replaced = None
+            replaced = None  # the voter is the replacement that an earlier run has added
         else:
             raise CommandFailed(
                 f"{candidate.replaces} is running on this machine. To discard its data and copy "

@@ -34,6 +34,8 @@ def refresh(machine: Machine) -> None:
         _stop(machine, reason, services.MEMBER, services.BACKUP, services.CONSOLE)
         return
 
+    # The user edits the shared settings on the console's machine, in backup.env and server.env.
+    # Store these edits in the cluster. If that fails, the next refresh tries again.
     backup = backups.configured_backup(machine, settings)
     changes: dict[str, object] = {} if backup == settings.backup else {"backup": backup}
     if state.is_finished and settings.console_address == state.address:
@@ -42,7 +44,8 @@ def refresh(machine: Machine) -> None:
         settings = Cluster(state.authorities, settings).publish(**changes)
         notify_replaced_cluster(state.authorities, settings)
     if settings.backup != backup:
-        return  # keep an edit of backup.env until the cluster has stored it
+        # The cluster hasn't stored the edit of backup.env, so the steps below would overwrite it.
+        return
     machine.update(settings=settings)
 
     if services.write_units(machine):

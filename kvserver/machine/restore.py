@@ -67,6 +67,8 @@ def remaining_steps(machine: Machine, invitation: Invitation, request: Request) 
     if state is None or state.is_finished or state.command != request.command:
         return []
     if founding.is_prepared(machine, state):
+        # The restored data isn't in use yet. Continue only if the restore can't be repeated: its
+        # source was this machine's data directory, and that data is no longer there.
         if machine.has_data or request.source.location != str(machine.data):
             return []  # begin again, because the old cluster may have continued meanwhile
     elif not machine.has_data:
@@ -225,7 +227,10 @@ def _check_still_no_quorum(authorities: Authorities, addresses: Sequence[str]) -
 def _continued_backup(
     machine: Machine, old_settings: Settings, url: str, cluster_ids: set[int]
 ) -> dict[str, str]:
-    """Return the variables of the restored cluster's backup."""
+    """Return the environment variables for the restored cluster's backup, or {} for no backup.
+
+    The backup is stored at `url`, or at its old location if `url` is empty. `cluster_ids` are the
+    clusters whose backups a new location may already contain."""
     backup = backups.chosen_backup(machine, old_settings.backup, url, cluster_ids)
     if not backup:
         return backup

@@ -61,9 +61,11 @@ def build(
 ) -> Contents:
     """Restore `source` into the new data directory `target`, and return a summary of the data.
 
-    `backup` has the variables of the cluster's backup. `now` is the Unix time from which the new
-    revision is computed. Raises `CommandFailed` if `source` is missing or invalid, `KeydeckError`
-    if the data is damaged, and `OSError` if a file operation fails."""
+    `backup` has the settings of the cluster's continuous backup, such as BACKUP_URL. The restored
+    cluster starts at a higher revision, which is computed from the Unix time `now`.
+
+    Raises `CommandFailed` if `source` is missing or invalid, `KeydeckError` if the data is damaged,
+    and `OSError` if a file operation fails."""
     bump = ClockBump(now)
     with _opened(source, backup, target.parent) as (path, description, warnings):
         with progress_bar(counts_bytes=True) as update:
@@ -142,6 +144,6 @@ def _summarize(path: str, description: str, warnings: list[str]) -> Contents:
                 kv = kv_pb2.KeyValue.FromString(record)
                 if kv.key == SETTINGS_KEY.encode():
                     settings_value = kv.value or settings_value
-                if kv.key:  # the record of an earlier restore has no key
+                if kv.key:  # a record without a key only raised the revision in an earlier restore
                     keys.set(kv.key, None if is_tombstone(position) else 1)
         return Contents(description, warnings, revision, keys.count(), settings_value)

@@ -30,9 +30,10 @@ class FailpointDelay:
         self._has_slept = False
 
     def trigger_and_must_wait(self) -> bool:
-        """Trigger the failpoint, once for each step of the caller. Return whether the caller must
-        postpone that step because the failpoint is sleeping. The member's loop is woken when the
-        sleep ends."""
+        """Trigger the failpoint, and return whether the caller must postpone its next step.
+
+        The result is True while the failpoint sleeps. When the sleep ends, the member's loop is
+        woken. The next call then returns False without triggering the failpoint again."""
         if self._has_slept:
             self._has_slept = False
             return False

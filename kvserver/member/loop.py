@@ -201,8 +201,8 @@ class MemberLoop:
             self._unsynced_hard_state = step.hard_state
             return
         if step.entries and self._apply_loop.applied_index >= self._node.history_index:
-            # Remember when this member was last up to date. If it falls behind and replays logins
-            # later, the TTL of their auth tokens counts from this time.
+            # This member is up to date. If it falls behind, it will apply logins late, which must
+            # not revive expired auth tokens. So the TTL of those tokens will count from now.
             self._apply_loop.replayed_token_ttl_start = self._pauses.last_running_at
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None

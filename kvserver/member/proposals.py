@@ -196,8 +196,9 @@ class ProposalQueue:
         """Pass the new proposals to raft. A leader appends them to its log if `may_append` is true.
         A follower forwards them to the leader.
 
-        The member's role is read directly from raft, because `Leadership` can be outdated. A former
-        leader would record wrong log indexes, and give clients the results of other requests."""
+        The member's role is read directly from raft, because the copy in `Leadership` can be
+        outdated. If a former leader still acted as the leader here, it would record wrong log
+        indexes, and give clients the results of other requests."""
         if self._node.is_leader:
             if may_append:
                 proposals = self.new
@@ -208,8 +209,10 @@ class ProposalQueue:
             self._forward()
 
     def _append(self, proposals: list[Proposal]) -> bool:
-        """Append proposals to the leader's log. During a leadership transfer, return False instead,
-        and the proposals wait for the next leader. etcd fails them in that case (spec/kv.md E6)."""
+        """Append proposals to the leader's log, or fail them if raft drops them, and return True.
+
+        During a leadership transfer, do nothing and return False. The caller can then keep the
+        proposals for the next leader, whereas etcd fails them (spec/kv.md E6)."""
         index = self._node.last_index
         try:
             self._node.propose([proposal.data for proposal in proposals])

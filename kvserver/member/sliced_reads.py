@@ -160,8 +160,8 @@ class SlicedReads:
             return False
         size = max(size, cursor.answer.held_bytes)
         if not is_complete:
-            # Reserve twice the size, but stay within ORDINARY_BYTES while the records fit into
-            # that. Above it, the budget treats the read as "large".
+            # Reserve twice the size. But a reservation above ORDINARY_BYTES counts as "large", and
+            # may wait longer. So exceed that limit only if the records themselves exceed it.
             size = 2 * size if size > ORDINARY_BYTES else min(2 * size, ORDINARY_BYTES)
         read.reserved_bytes = size
         copies = call.response_copies

@@ -49,8 +49,10 @@ def encode_conf_context(
 ) -> bytes:
     """Encode `member` as the JSON that a raft configuration change carries in its `context` field.
 
-    If `peer_urls` isn't empty, it replaces the member's URLs. None is written as null, as etcd does
-    for a promotion. Only Keydeck reads `learners_max` (see `decode_learners_max`)."""
+    If `peer_urls` isn't empty, it replaces the member's URLs. If `peer_urls` is None, the URLs are
+    written as null, as etcd does for a promotion.
+
+    Only Keydeck reads `learners_max` (see `decode_learners_max`)."""
     fields = member_fields(member)
     if peer_urls is None:
         fields["peerURLs"] = None
@@ -104,6 +106,7 @@ def decode_member(record: bytes) -> Member:
 
 
 def encode_peer_attributes(member: Member) -> str:
+    """Encode the `raftAttributes` of a member in a raft snapshot (see legacy_image.py)."""
     fields: dict[str, Any] = {"peerURLs": list(member.peer_urls)}
     if member.is_learner:
         fields["isLearner"] = True
@@ -111,6 +114,7 @@ def encode_peer_attributes(member: Member) -> str:
 
 
 def encode_attributes(member: Member) -> str:
+    """Encode the `attributes` of a member in a raft snapshot (see legacy_image.py)."""
     fields: dict[str, Any] = {}
     if member.name:
         fields["name"] = member.name

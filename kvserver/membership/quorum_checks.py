@@ -34,6 +34,7 @@ def check_add(members: Iterable[Member], is_learner: bool, connected: Set[int]) 
     """Check that the cluster keeps its quorum if a member is added. Raises `MemberNotEnoughStarted`
     if too few voters have started, and `Unhealthy` if too few are in `connected`."""
     voters = _voters(members)
+    # A single voter is exempt from both checks. Otherwise its cluster could never grow.
     is_alone = len(voters) == 1 and voters[0].is_started
     if not is_learner and not is_alone and _started_count(voters) < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted
@@ -54,6 +55,7 @@ def check_remove(
     remaining = [voter for voter in voters if voter.id != target]
     if _started_count(remaining) < quorum(len(remaining)):
         raise errors.MemberNotEnoughStarted
+    # Removing a member that is down doesn't reduce the number of connected voters.
     if target != local_id and not is_target_up:
         return
     connected_voters = sum(1 for voter in voters if voter.id in connected)

@@ -4,8 +4,8 @@ An EtcdBackup is a request for one snapshot. A pod (a "task", see `tasks.py`) sa
 the backup's target, which is a volume or an S3 bucket.
 
 If an EtcdCluster has a cron schedule in `spec.backup`, the operator creates the EtcdBackups itself.
-The backup for the schedule's most recent time is "due" until the next time arrives. The retention
-limit, `spec.backup.keep`, is the number of scheduled snapshots that are kept.
+One backup is "due" at a time: with an hourly schedule, the 14:00 backup is due from 14:00 to 15:00.
+The retention limit, `spec.backup.keep`, is the number of scheduled snapshots that are kept.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def _check_scheduled(
             FAILED,
             "This scheduled backup is no longer due; the files of earlier runs are unchanged",
         )
-    if condition_message(status, "Split"):
+    if condition_message(status, "Split"):  # the members may have formed several clusters
         raise NotCompleted(PENDING, f"Waiting until the members of {spec.name} agree")
     scheduled = scheduled_backups(objects, cluster)
     running = {other.metadata.name for other in scheduled if phase_of(other) == RUNNING}

@@ -52,7 +52,7 @@ LAST_IMAGE = "keydeck.dev/last-image"
 LAST_SETTINGS = "keydeck.dev/last-settings"
 """The volume annotation with the `ClusterSpec.settings` of the member's last pod."""
 PEER_URL = "keydeck.dev/peer-url"
-"""The volume annotation with the member's peer URL, which is also part of its data."""
+"""The volume annotation with the member's peer URL. The data on the volume also stores this URL."""
 NAMED_CLASS = "keydeck.dev/storage-class"
 """The volume annotation with the spec's storage class. A volume of the default class lacks it."""
 READY_REVISION = "keydeck.dev/ready-revision"
@@ -133,8 +133,8 @@ def pod(spec: ClusterSpec, name: str, start: StartOptions, template_revision: st
         **initial_annotations(spec, name, start),
         REVISION: template_revision,
     }
-    # `revision()` calls this function with "". That keeps the next two annotations out of the hash,
-    # so that they never cause a restart.
+    # `template_revision` is empty while `revision()` computes the hash. The next two annotations
+    # stay out of the hash, so that they never cause a restart.
     if template_revision:
         metadata["annotations"][IMAGE] = spec.image
         metadata["annotations"]["kubectl.kubernetes.io/default-container"] = SERVER

@@ -94,6 +94,9 @@ class ClusterObserver:
         has_auth = report is not None and report.has_auth
         ids_with_alarms = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
+        # A ready pod whose member hasn't reported a leader may itself be a second leader, for
+        # example if it is missing from the member list. The pods' metrics are then read to find
+        # out.
         with_leader = {member.name for member in members if report and member.leader}
         may_have_other_leader = len(ready) > 1 and not ready <= with_leader
         known_ids = {0, *(member.id for member in members)}

@@ -172,7 +172,8 @@ def serving(state: ClusterState) -> set[str]:
     if state.is_paused:
         names = {name for name, pod in pods.items() if pod.has_clients}
     elif state.members is None:
-        # Clients may work although the operator's requests fail, so restarted voters are added.
+        # The operator can't read the member list, but clients may still reach the cluster. So keep
+        # the selected pods, and add voters that have become ready, for example after a restart.
         names = {name for name, pod in pods.items() if pod.has_clients}
         ready = {name for name, pod in pods.items() if pod.is_ready}
         if not state.last_disagreement:
@@ -387,7 +388,9 @@ def _start(
     """Return the step that starts a member's pod, or None if no image can be chosen yet.
 
     The pod gets `spec.image` if that image is usable and the member is new or being updated.
-    Otherwise, the member keeps its last image (spec/operator.md R8)."""
+    During an unfinished image change (`SEVERAL_IMAGES`), the pod gets `spec.image` as soon as the
+    operator knows which server that image has. Otherwise, a member keeps its last image, and a new
+    member gets the image of another member (spec/operator.md R8)."""
     new = state.image
     wants_spec_image = not instance.settings or instance.image in ("", SEVERAL_IMAGES)
     if (wants_spec_image and new.is_usable) or (instance.image == SEVERAL_IMAGES and new.program):
@@ -430,8 +433,8 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
         return False
     if instance.ready_revision == pod.revision:
         return _is_only_failing_voter(state, instance.name, pod)
-    # Update at once if there is no quorum to protect. The quorum also seems to be missing if the
-    # EtcdCluster's status was lost, because a learner that can't start then counts as a voter.
+    # Update at once if there is no quorum to protect. This can also happen after the EtcdCluster's
+    # status was lost: a learner that can't start is then mistaken for a voter that is down.
     majority = quorum(len(state.known_voters))
     live = {name for name in state.known_voters if _is_live(state, name)}
     if len(live) < majority:
@@ -716,6 +719,8 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
         for voter in state.voters
         if voter is not member and voter.is_healthy and voter.has_caught_up
     ]
+    # Normally, only healthy voters that have caught up count for the remaining quorum. But removing
+    # a lost member that no longer votes takes no vote away, so then every member that votes counts.
     is_gone = replacement_reason(state, member) and not _takes_part_in_quorum(state, member)
     staying = (
         [voter for voter in state.voters if _takes_part_in_quorum(state, voter)]

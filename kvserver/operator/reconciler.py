@@ -136,6 +136,8 @@ class Reconciler:
             self._apply_shared_objects(spec, last_status, observed)
         step = plan(observed.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
+        # Don't bootstrap a cluster while its Services or certificates can't be applied. Only the
+        # steps that undo an earlier attempt may run then.
         starts_over = isinstance(
             step, steps.DeleteUnboundClaim | steps.RetireVolume | steps.StopPod
         )
@@ -145,6 +147,7 @@ class Reconciler:
             self._update_labels_and_volumes(spec, observed)
             if step.is_action:
                 step = self._attempt(spec, observed, step)
+        # A plain `Step` means that there is nothing to do.
         is_idle = type(step) is Step
         if self._errors and is_idle:
             step = Wait(self._errors[0], is_problem=True)
@@ -167,8 +170,9 @@ class Reconciler:
     ) -> None:
         """Apply the Services, the PodDisruptionBudget and the certificates.
 
-        The budget is computed from the voters in the previous status. So the budget rises before a
-        pod gets the label `VOTER`, and falls only after a pod has lost that label."""
+        The number of pods that the budget requires is computed from the voters in the previous
+        status. So this number rises before a pod gets the label `VOTER`, and falls only after a pod
+        has lost that label."""
         instances = observed.state.instances
         voters = [member for member in last_status.get("members", []) if not member.get("learner")]
         selected = (
@@ -329,10 +333,12 @@ class Reconciler:
         start = StartOptions(
             peers, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd
         )
+        # From here on, `current` has the spec's settings, and `spec` those that the pod will get.
         current = replace(spec, image=step.image)
         spec = current.with_settings(instance.settings)
         now = self._clock.monotonic()
         first_attempt = self._starting_since.setdefault(name, now)
+        # An exceeded ResourceQuota is ignored at first, because it may still count the old pod.
         is_late = now - first_attempt >= QUOTA_LAG_SECONDS
         if spec != current and self._dry_run_error(spec, name, counts_quota=is_late):
             spec = current

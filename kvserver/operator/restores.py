@@ -110,7 +110,8 @@ def _admit(
             f" EtcdCluster {name}. To replace them, create an EtcdRestore with a new name",
         )
     if text := root_password.problem(spec, root_password.wanted(objects, spec)):
-        # Wait for root's password, because authentication may be disabled in the restored data.
+        # The spec asks for authentication, which may be disabled in the restored data. Enabling it
+        # needs root's password, so wait until the Secret has one.
         raise NotCompleted(PENDING, text)
     return spec
 
@@ -155,6 +156,7 @@ def _restore_to_volume(objects: Objects, restore: Mapping[str, Any], spec: Clust
     objects.create({**manifests.volume(spec, name), "metadata": tasks.owned_by(restore, name)})
     result = tasks.collect_result(objects, restore)
     if result is None:
+        # This call always raises, so the code below runs only when the pod has a result.
         tasks.start(objects, restore, spec, restore_task(restore, spec, source))
     if expected_hash not in ("", result["hash"]):
         text = f"its hash is {result['hash']}, but the EtcdBackup recorded {expected_hash}"
@@ -229,6 +231,8 @@ def _switch_to_restored_volume(
         for old in volumes:
             labels = {CLUSTER: None, REPLACED_BY: restore["metadata"]["name"]}
             objects.patch(PersistentVolumeClaim, old, {"metadata": {"labels": labels}})
+        # The tools image has written the data. If the members run another image, mark the volume as
+        # during an image change, because the data may have to be converted.
         image = spec.image if spec.image == spec.tools_image else SEVERAL_IMAGES
         wanted = manifests.volume(spec, name)["metadata"]
         metadata = {

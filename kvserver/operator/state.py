@@ -111,7 +111,8 @@ class Instance:
     is_removed: bool = False
     """Whether the volume is retired because the operator has removed its member."""
     is_former: bool = False
-    """Whether the volume stays retired for good, because its member has left the cluster."""
+    """Whether the volume is permanently retired, because its member has left the cluster. It then
+    stays retired even if the user removes the label that retired it."""
     is_recovering: bool = False
     """Whether a recovery from this member's data has begun and isn't complete."""
     claim: Claim = Claim()
@@ -175,7 +176,8 @@ class ClusterState:
     """The members whose pods couldn't be created in this reconciliation."""
     is_paused: bool = False
     last_disagreement: str = ""
-    """What the members disagreed about when the member list was last read."""
+    """The previous result of `plan.disagreement`: a message if the members may have split into
+    several clusters, otherwise empty."""
     stale_alarms: tuple[int, ...] = ()
     """The IDs of former members that still have an alarm."""
     replace_after_seconds: float = 300.0

@@ -142,6 +142,7 @@ def new_status(
     - `generation` is the EtcdCluster's `metadata.generation`.
     - `last_status` supplies the values that can't be observed now.
     - `nodes` maps member names to node names.
+    - `report` supplies the cluster's ID and version. If it is None, both stay unchanged.
     - `step` is the step that the operator has just taken.
     - `backup_problem` is "" if the backups are up to date, and None if the spec asks for no
       backups.
@@ -166,7 +167,7 @@ def new_status(
     conditions = _Conditions(last_status, state.now)
     conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
     _set_availability(conditions, state, health, bool(ready))
-    is_settled = type(step) is Step
+    is_settled = type(step) is Step  # the base class means that there is nothing to do
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
     problems = [split, SPLIT_ADVICE] if split else []
     problems += [*errors, *_problems(state, health, step)]
@@ -278,6 +279,8 @@ def _set_availability(
         "writes, set spec.recovery.fromMember to its name and "
         f"spec.recovery.outage to {state.outage}."
     )
+    # If a pod is ready but the operator sees no quorum, the operator may just be unable to connect.
+    # The condition is then Unknown (None).
     is_lost = None if has_ready_pod and not health.has_quorum else bool(state.outage)
     conditions.set("QuorumLost", is_lost, reason, advice if state.outage else "")
 

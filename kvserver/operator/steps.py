@@ -93,6 +93,8 @@ class RequireData(Step):
 
 @dataclass(frozen=True, slots=True)
 class RetireVolume(Step):
+    """An operator step that labels a volume as *retired*: its data is kept, but no longer used."""
+
     name: str
 
     EVENT = "Kept the volume of {name}, which is no longer a member"
@@ -151,7 +153,7 @@ class CancelRecovery(Step):
 @dataclass(frozen=True, slots=True)
 class NoteRecovered(Step):
     """An operator step that completes the recovery from a lost quorum. It marks the volumes of the
-    dropped members as unused."""
+    dropped members as retired."""
 
     name: str
 

@@ -69,9 +69,10 @@ def _delete_surplus_snapshots(target: Target, keep: int) -> None:
     An interrupted backup may have left a damaged snapshot. So older snapshots are deleted only if
     the newest snapshot of each timeline (a cluster's history between restores) passes its check."""
     catalog = read_catalog(target)
-    last = {period.timeline: period.snapshots[-1] for period in catalog.periods}.values()
-    has_surplus = any(snapshot not in last for snapshot in catalog.snapshots[:-keep])
-    if not has_surplus or all(_status(target, snapshot.name) for snapshot in last):
+    newest_by_timeline = {period.timeline: period.snapshots[-1] for period in catalog.periods}
+    always_kept = newest_by_timeline.values()
+    has_surplus = any(snapshot not in always_kept for snapshot in catalog.snapshots[:-keep])
+    if not has_surplus or all(_status(target, snapshot.name) for snapshot in always_kept):
         apply_retention(target, Retention(snapshots=keep), SystemClock().wall())
 
 

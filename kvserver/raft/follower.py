@@ -44,6 +44,8 @@ def handle_append(raft: Raft, message: Message) -> None:
     log = raft.log
     entries = message.entries
     index = message.index
+    # Entries must have consecutive indexes. Their terms are at least 1, never decrease, and don't
+    # exceed the leader's term.
     term = message.log_term or 1
     for entry in entries:
         index += 1
@@ -59,6 +61,7 @@ def handle_append(raft: Raft, message: Message) -> None:
         last_new = log.merge(message.index, entries)
         committed = log.committed
         if entries and message.index < message.commit <= NUMBER_MAX:
+            # Some of these entries were committed before they arrived: this member is catching up.
             log.history_index = max(log.history_index, message.commit)
         if message.commit > committed:
             log.commit_to(min(message.commit, last_new))
@@ -66,7 +69,8 @@ def handle_append(raft: Raft, message: Message) -> None:
             raft.early_commit_index = max(raft.early_commit_index, last_new)
             commits.accept_early_commit_hint(raft)
         elif entries or log.committed == committed:
-            # An append that only announces a commit needs no response (spec/raft.md §6.1).
+            # Respond, unless the append had no entries and only advanced the commit index
+            # (spec/raft.md §6.1).
             _acknowledge(raft, message.from_, last_new)
     elif message.index == log.committed and log.committed > 0 and message.log_term:
         # The leader has a different entry at this member's commit index.

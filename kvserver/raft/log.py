@@ -63,9 +63,9 @@ class RaftLog:
         self.last_index = last
         """A copy of `storage.last_index`, which is read very often."""
         self.history_index = last
-        """The index of the last entry that may have been proposed long ago. Such entries were in
-        the log when the member started, or were already committed when they arrived. This index can
-        be higher than `last_index`."""
+        """The last index that this member *replays*: other members may have applied the entries up
+        to it long ago. These entries were in the log at startup, or were already committed when
+        they arrived. While the member catches up, this index can be higher than `last_index`."""
         self.persisted = last
         self.persisting = last
         self.applied = self.applying = max(applied, storage.offset)

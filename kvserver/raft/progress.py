@@ -51,7 +51,8 @@ class Progress:
         self.recent_active = False
         self.is_learner = False
         self.sent_commit = 0
-        """The highest commit index or early commit hint that was sent to this member."""
+        """The highest commit index that was sent to the follower. An early commit hint counts too:
+        it lets the follower commit the entries that the leader has synced (raft/commits.py)."""
         self.inflights = inflights
 
     # -- transitions
@@ -100,9 +101,9 @@ class Progress:
         """Whether the next append message to this follower may contain entries. It may not while
         too many earlier entries are unacknowledged.
 
-        A probe is repeated after each heartbeat response, and every read can cause a heartbeat.
-        Without a limit, the copies of a large probe would fill the send queue
-        (spec/raft.md §6.3)."""
+        In the PROBE state, the leader repeats its append after each heartbeat response, and every
+        read can cause a heartbeat. The copies of a large append could fill the send queue, so their
+        total size (`probe_bytes`) is limited too (spec/raft.md §6.3)."""
         return not self.inflights.is_full and self.probe_bytes < APPEND_BYTES_MAX
 
     def record_sent_append(self, count: int, commit: int, size_bytes: int = 0) -> None:

@@ -119,8 +119,9 @@ class RawNode:
 
     @property
     def history_index(self) -> int:
-        """The index of the last entry that may have been proposed long ago. Such entries were in
-        the log when this member started, or were already committed when they arrived."""
+        """The index of the last entry that this member replays, because other members may have
+        applied it long ago. An entry is replayed if it was in the log when this member started, or
+        was already committed when it arrived."""
         return self._raft.log.history_index
 
     @property
@@ -337,6 +338,8 @@ class RawNode:
             if now.term != before.term or now.vote != before.vote:
                 must_sync = True
             if raft.pending_conf_index > before.commit:
+                # If the commit removes one of two voters, it must be on disk before the removed
+                # voter learns of it and stops.
                 removed = replication.removed_of_two_voters(raft, before.commit, now.commit)
                 saves_commit_first = bool(removed)
         if raft.leader != self._soft_state.leader or raft.role is not self._soft_state.role:

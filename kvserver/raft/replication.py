@@ -200,7 +200,7 @@ def request_read(raft: Raft, from_: int, context: bytes, sender_term: int = 0) -
     they are a majority, so no later leader was elected before the read, and no heartbeats are
     needed. A request with another term proves nothing: its sender may already have voted for a new
     leader (spec/raft.md §7)."""
-    # After an early commit hint, a follower may answer a put before the leader has committed it.
+    # A follower may commit up to `early_commit_index` before the leader does, and answer a put.
     # A later read that waited only for the leader's commit would miss the put (spec/raft.md §6.6).
     index = max(raft.log.committed, raft.early_commit_index)
     confirming_member = from_ if sender_term == raft.term else raft.id

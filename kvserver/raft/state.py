@@ -80,7 +80,8 @@ class Raft:
         """Index of the last conf change that may be unapplied (leader only)."""
         self.early_commit_index = 0
         """The last index that the leader has announced as synced to its disk. A follower can commit
-        up to this index once it has synced the same entries."""
+        up to this index once it has synced the same entries, without waiting for the leader's
+        commit. Used only if the two members are a majority (spec/raft.md §6.6)."""
         self.read_only = ReadOnly()
         self.read_states: list[ReadState] = []
         self.messages_now: list[Message] = []

@@ -142,6 +142,7 @@ def _check_versions(other_members: Sequence[Member], tls: ClientTls | None) -> N
     # Ask about a downgrade only if the result matters. The request needs a quorum, which the
     # cluster may lack until this member has joined.
     if versions != {OWN_MINOR} and _is_downgrading(other_members, tls):
+        # During a downgrade, the cluster must be exactly one minor version above this member.
         own_major, own_minor = OWN_MINOR
         lowest = highest = (own_major, own_minor + 1)
     if not versions or min(versions) < lowest or max(versions) > highest:

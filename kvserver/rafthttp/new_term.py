@@ -32,7 +32,8 @@ async def end_term(
         for url in member.peer_urls:
             with suppress(PeerUnreachable):
                 if await _is_leader(client, url):
-                    # A leader of a later term ignores this message.
+                    # The message's higher term makes the leader step down, and TIMEOUT_NOW then
+                    # makes it start an election at once.
                     kind = MessageType.TIMEOUT_NOW
                     body = encode_message(Message(kind, member.id, identity.member_id, term + 1))
                     headers = {"Content-Type": "application/protobuf", **identity.request_headers()}

@@ -112,9 +112,9 @@ class SnapshotSender:
         self._failures: Counter[int] = Counter()
         """For each member, the number of transfers that have failed since the last success."""
         self._free_bytes_min = 0
-        """A transfer is aborted if less disk space than this is free. The limit is kept until a
-        transfer succeeds. If each retry computed it from the remaining space, retries could fill
-        the disk."""
+        """A transfer is aborted if less disk space than this is free. The limit is computed from
+        the free space at the start of a transfer, but isn't lowered until a transfer has succeeded.
+        Otherwise each retry would get a lower limit, and the retries could fill the disk."""
 
     def send(self, peer: Peer, message: Message) -> None:
         """Start to send the database to `peer` in the background. If too many transfers are

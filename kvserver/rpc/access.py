@@ -88,6 +88,7 @@ class Access:
             identity = self._resolve(str(token).removeprefix(BEARER))
             call.remote.has_user = True
             return identity
+        # `grpcgateway-accept` marks a JSON gateway call, for which the certificate is ignored.
         if self._client_cert_auth and "grpcgateway-accept" not in metadata:
             name = call.remote.common_name
             if name:
@@ -174,8 +175,8 @@ class Access:
         try:
             await self._reads.readable()
         except errors.Timeout:
-            # The token is still unknown. Other errors aren't converted to `InvalidAuthToken`,
-            # because that error makes clients retry.
+            # This member didn't catch up in time, so reject the unknown token. Do that only after a
+            # timeout, because `InvalidAuthToken` makes clients retry.
             raise errors.InvalidAuthToken from None
         call.on_cancel = None
         reply = self._run_now(handler, call, body)

@@ -60,9 +60,11 @@ class Author(NamedTuple):
 
 
 class KnownAuthor:
-    """The cached author of a client connection's writes. It is reused while the user and the
-    request type (`kind`) stay the same, until the next flush. `entry` has the time and the author
-    number, packed as in a log file."""
+    """The cached author of a client connection's writes. It is reused until the next flush, while
+    the user and the request type (`kind`) stay the same.
+
+    `batch` is the value of `AuthorLog._batch` when the author was cached. `entry` is the second
+    half of a record: the Unix time in the upper 32 bits, and the author number below."""
 
     __slots__ = ("batch", "entry", "kind", "user")
 
@@ -217,8 +219,8 @@ class AuthorLog:
         used_numbers = sorted({number & AUTHOR_MASK for number in entries[1::2]})
         renumbered = {number: position for position, number in enumerate(used_numbers)}
         for position in range(1, len(entries), 2):
-            seconds = entries[position] & ~AUTHOR_MASK
-            entries[position] = seconds | renumbered[entries[position] & AUTHOR_MASK]
+            time_and_flag = entries[position] & ~AUTHOR_MASK
+            entries[position] = time_and_flag | renumbered[entries[position] & AUTHOR_MASK]
         self._new_authors = [authors_by_number[number] for number in used_numbers]
         self._author_numbers = {
             author: position for position, author in enumerate(self._new_authors)
@@ -226,6 +228,8 @@ class AuthorLog:
         self._next_number = len(used_numbers)
         self._first_revisions.add(entries[0])
         self._current_file_bytes = 0
+        # Leave room for the new file to become full. The size limit never deletes the new file (age
+        # 0) or the previous file (age 1).
         bytes_left = (FULL_FILES_MAX - 1) * self._file_bytes_max
         for age, first_revision in enumerate(sorted(self._first_revisions, reverse=True)):
             bytes_left -= self._file_bytes(first_revision)

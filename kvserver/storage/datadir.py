@@ -144,6 +144,7 @@ class DataDirLock:
                 # Use the owner of the file's own directory, not of the data directory, because a
                 # symlink may lead into a directory that belongs to root.
                 directory = os.path.dirname(path)
+                # The data directory itself and a separate --wal-dir keep their owners.
                 if path not in (layout.root, layout.wal) or directory == layout.member:
                     fs.copy_owner(directory, path)
         fs.close(self._handle)
@@ -329,9 +330,13 @@ def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
 
 
 def has_format(fs: FileSystem, layout: DataDir) -> bool:
-    """Whether the format file is intact. If it isn't, the caller may write a new one. Raises
-    `DataDirError` if the format is too new, or if it is unknown: no member record exists, and the
-    format file is invalid or is missing although there is data."""
+    """Whether the format file is intact. If it isn't, the caller may write a new one.
+
+    Raises `DataDirError` if:
+
+    - the format is too new;
+    - the format file is invalid, and there is no member record;
+    - the format file and the member record are both missing, but the directory has data."""
     path = os.path.join(layout.member, FORMAT_NAME)
     text = _format_text(fs, layout)
     if not text.isdigit() and read_record(fs, layout.member):

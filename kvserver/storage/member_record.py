@@ -46,8 +46,8 @@ class MemberRecord(NamedTuple):
     wal_dir: str = "wal"
     """The WAL's directory at the last start, relative to the directory of this file."""
     volumes: tuple[str, ...] = ()
-    """The directories that may be on a separate volume, as relative paths like `wal_dir`. If such a
-    directory is empty, its data isn't necessarily lost: the volume might not be mounted."""
+    """The directories that may be on a separate volume, relative to the directory of this file.
+    If one of them is empty, its data isn't necessarily lost: the volume might not be mounted."""
     history_id: int = 0
     """An ID that distinguishes clusters which were created with the same cluster and member IDs. It
     is 0 if unknown."""

@@ -67,6 +67,7 @@ class ServerContext:
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
     is_draining: bool = False
     has_websocket_module: bool = False
+    """Whether the WebSocket code has been imported, which happens at its first use."""
 
     def opened(self, connection: Connection) -> None:
         self.connections.add(connection)

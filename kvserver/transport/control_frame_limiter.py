@@ -30,7 +30,7 @@ class ControlFrameLimiter:
         self._excess_frames = 0.0
         self._checked_at = now
         self._used_allowance = 0.0
-        """How much the client has used of its allowance of HTTP/2 control frames."""
+        """The total number of frames that useful traffic has removed from the count."""
 
     def add(self, cost: int = 1) -> bool:
         """Count an HTTP/2 control frame with the weight `cost`. Return True if the count is so high
@@ -39,8 +39,10 @@ class ControlFrameLimiter:
         return self._excess_frames > self._burst
 
     def exceeded(self, now: float, bytes_sent: int, calls: int, stream_messages: int = 0) -> bool:
-        """Reduce the count of control frames by what the elapsed time and the connection's total
-        traffic allow. Return whether the count is still above the limit."""
+        """Subtract the allowed frames from the count. Return whether it is still above the limit.
+
+        `bytes_sent`, `calls` and `stream_messages` are totals since the connection was opened.
+        Unused allowance from this traffic is kept for later; unused allowance from time is not."""
         allowance = bytes_sent / BYTES_PER_FRAME + calls + stream_messages * FRAMES_PER_MESSAGE
         allowed_frames = min(self._excess_frames, max(0.0, allowance - self._used_allowance))
         self._used_allowance += allowed_frames

@@ -64,7 +64,8 @@ class TransportLimits:
     connection that hasn't sent a request yet, which may be the new connection."""
     accepts_per_iteration: int = 1
     """How many connections a TCP listener accepts, and how many TLS handshakes it begins, in one
-    event loop iteration. Each listener uses this number of file descriptors."""
+    event loop iteration. A listener needs this many file descriptors, because uvloop accepts only
+    one connection per descriptor in each iteration."""
 
     # Time
     preface_seconds: float = 10.0

@@ -265,7 +265,8 @@ class MemoryBudget:
         }
         if sum(sizes.values()) <= ceiling_bytes:
             return
-        # The budget admits a response of any size, so the largest one doesn't count.
+        # A single response may have any size, even above the ceiling. Leave the largest response
+        # out of the total, so that it doesn't cause connections to be closed.
         outputs = {connection: _largest_bytes(connection.remote) for connection in usages}
         exempt = max(outputs, key=lambda connection: outputs[connection])
         sizes[exempt] -= outputs[exempt]
@@ -307,7 +308,8 @@ def _blocked_on_client(remote: Remote, usage: Usage) -> list[MemoryAccount]:
     accounts = []
     if usage.is_receiving:
         accounts.append(remote.uploads)
-    # A stream can hold the result of a read until it has sent all of it.
+    # A blocked stream can also hold memory in `responses`. For example, a sorted RangeStream
+    # reserves memory there for the order of its keys.
     if usage.response_bytes or (usage.stream_bytes and remote.responses.holds):
         accounts.append(remote.responses)
     if usage.stream_bytes:

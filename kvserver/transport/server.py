@@ -52,7 +52,11 @@ class Server:
         is_valid_token: Callable[[str], bool] = lambda token: False,
     ) -> None:
         """Create a server without listeners. It accepts WebSockets only if `websocket_refusal` is
-        given. The types of the callbacks are described in context.py."""
+        given. The types of the callbacks are described in context.py.
+
+        - `kind` says in log lines who connects: "client" or "peer".
+        - `turns` is the queue of connections that wait to process their input.
+        - `traffic` is the state of the connections, which is shared with the RPC handlers."""
         loop = asyncio.get_running_loop()
         limits = limits or TransportLimits()
         turns = turns or Turns(Scheduler(loop, loop.time))

@@ -55,6 +55,7 @@ class SlowCall(NamedTuple):
     remote: str
     took_seconds: float
     content: str
+    """An excerpt of the request."""
 
 
 CallReporter = Callable[[CompletedCall], None]

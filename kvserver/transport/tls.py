@@ -161,9 +161,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self.abort()
             return
         # Disconnect a client that tries to renegotiate. OpenSSL refuses, but the attempts cost
-        # memory in two ways. First, OpenSSL's alerts accumulate in `_outgoing`. Second, an
-        # incomplete handshake message gets a buffer of its announced size; `version()` is then
-        # None.
+        # memory in two ways:
+        # - OpenSSL's alerts accumulate in `_outgoing`.
+        # - OpenSSL allocates the announced size of a handshake message, even if the rest never
+        #   arrives. `version()` returns None while such a message is incomplete.
         if self._outgoing.pending > RECORD_BYTES or self.session.version() is None:
             self.abort()
             return

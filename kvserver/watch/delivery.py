@@ -132,13 +132,16 @@ class CachedResponse:
         self.is_complete = True
         """False while a `LongRevision` is still adding encoded events to this response."""
         self.is_full = False
-        """Whether the response has reached etcd's limit on the number of revisions."""
+        """Whether the response has the maximum number of revisions that etcd sends at once
+        (`WATCH_CATCH_UP_REVISIONS_MAX`)."""
         self.next_revision = next_revision
         self.header = b""
         self.bodies: dict[int, bytes] = {}
 
     def send(self, watcher: Watcher, header: bytes, fragment_bytes: int) -> bool:
         """Send the response to a watcher, and return whether its stream accepted it."""
+        # Cached bodies contain the header, so drop them if it has changed, or if the cache is full.
+        # The joined events of a large response contain no header, and are kept.
         if _JOINED_EVENTS_KEY not in self.bodies and (
             header != self.header or len(self.bodies) >= CACHED_BODIES_MAX
         ):

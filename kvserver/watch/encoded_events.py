@@ -19,9 +19,10 @@ class History(Protocol):
     @property
     def compact_revision(self) -> int: ...
 
-    def events_from(
-        self, main: int, sub: int, last_revision: int, limit: int
-    ) -> Sequence[Event]: ...
+    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> Sequence[Event]:
+        """Return up to `limit` events, oldest first. They start at position `sub` within the
+        revision `main`, and go no further than `last_revision`."""
+        ...
 
     def kv_at(self, key: bytes, revision: int) -> bytes | None: ...
 

@@ -97,6 +97,7 @@ class HistoryBatch:
         V5)."""
         positions = self._positions_of(watcher.key, watcher.end)
         revisions = self._revisions
+        # `positions[begin:stop]` are the events that the watcher hasn't received yet.
         begin = bisect_left(positions, bisect_left(revisions, watcher.next_revision))
         next_revision = self.last + 1
         stop = bisect_left(positions, bisect_left(revisions, next_revision))
@@ -116,6 +117,8 @@ class HistoryBatch:
                         is_full = True
                         break
         bytes_max = min(watcher.stream.sink.batch_bytes_max, RESPONSE_BYTES_MAX)
+        # Measure the response only if it might be too large. `_bytes` doesn't include the previous
+        # values or the overhead of the encoding.
         if watcher.options & PREV_KV or self._bytes > bytes_max // 2:
             response = self._size_limited_response(
                 positions[begin:stop], watcher.options, next_revision, bytes_max
@@ -123,6 +126,7 @@ class HistoryBatch:
         else:
             entries = self._encoded.select(positions[begin:stop], watcher.options)
             response = CachedResponse(entries, next_revision)
+        # "Full" means that the limit on revisions ended the response, not the limit on its size.
         response.is_full = is_full and response.next_revision == next_revision
         return response
 

@@ -148,8 +148,9 @@ class WatchHub:
         """Send a limited amount of past events to watchers that are behind. Return whether more can
         be sent at once.
 
-        Costs are estimated microseconds. The limit on the cost grows with the number of events
-        since the previous step. Otherwise watchers would never catch up with heavy writes."""
+        A step ends when its estimated duration in microseconds (its *cost*) reaches a limit. The
+        limit grows with the number of events since the previous step. Otherwise watchers would
+        never catch up with heavy writes."""
         new_events_cost = self._unsynced.microseconds_per_event * self._events_since_step
         extra = min(2 * new_events_cost, EXTRA_STEPS_MAX * self._step_cost_max)
         cost_max = self._step_cost_max + extra
@@ -372,7 +373,8 @@ class WatchHub:
         with_prev: bytes | None = None
         for group in groups:
             for options, watchers in group.by_options.items():
-                if options & ~PREV_KV and is_filtered(event, options):
+                filters = options & ~PREV_KV
+                if filters and is_filtered(event, options):
                     continue
                 if not options & PREV_KV:
                     if plain is None:
@@ -396,7 +398,8 @@ class WatchHub:
         blocked: list[Watcher] = []
         matches = self._synced.match(events, self._matches_max)
         if matches is None:  # too many to send at once, so the watchers catch up in steps
-            for watcher in self._synced.watching_any(sorted([event.key for event in events]), 0):
+            keys = sorted([event.key for event in events])
+            for watcher in self._synced.watching_any(keys, excluded_option=0):
                 self._synced.remove(watcher)
                 self._mark_unsynced(watcher, self.revision)
         if not matches:
@@ -442,7 +445,7 @@ class WatchHub:
         if events is None:
             return SEND_RESPONSE_MICROSECONDS
         self.events_sent += events
-        if stream.sink is stream.output:
+        if stream.sink is stream.output:  # the stream no longer queues its responses
             self.resume(stream)
         return SEND_RESPONSE_MICROSECONDS + events
 

@@ -50,6 +50,7 @@ class WatchStream:
         authorize: Authorize | None = None,
         resume_later: Callable[[float, StreamState], None] | None = None,
     ) -> None:
+        """`resume_later(seconds, state)` must resume sending after a failpoint has delayed it."""
         self.state = StreamState(output, resume_later)
         self._hub = hub
         self._authorize = authorize

@@ -34,7 +34,7 @@ CACHED_EVENTS_PER_MICROSECOND: Final = 16
 watcher."""
 SENT_BYTES_PER_MICROSECOND: Final = 4000
 CHECKED_WATCHERS_PER_RESPONSE: Final = 128
-"""Checking whether a batch serves this many watchers costs as much as sending one response."""
+"""How many watchers can be compared with a batch in the time that sending one response takes."""
 
 
 class UnsyncedWatchers:
@@ -87,8 +87,8 @@ class UnsyncedWatchers:
         """Read more past events from the store, up to `revision`. Return the estimated cost in
         microseconds.
 
-        Call this only if the first watcher in `ready` needs such events and they aren't
-        compacted."""
+        Call this only if the first watcher in `ready` has a `next_revision` that is at most
+        `revision` and isn't compacted."""
         first_watcher = next(iter(self.ready))
         batch = self._batch
         if batch is None or batch.compact_revision != self._history.compact_revision:
@@ -180,8 +180,8 @@ class UnsyncedWatchers:
         self._recent_cost += cost
         self._served_bytes += size
         # etcd's gRPC proxy assumes that it has all events up to the header's revision. So the
-        # header gets the last revision that the response covers. The exception is a response that
-        # has reached the limit on revisions (`is_full`): it gets the current revision.
+        # header gets the last revision that the response covers. The exception is a response with
+        # the maximum number of revisions (`is_full`): its header keeps the store's revision.
         if not response.is_full:
             revision = response.next_revision - 1
         if response.entries and not response.send(watcher, header(revision), self._fragment_bytes):

@@ -81,6 +81,7 @@ class Watcher:
         self.options = 0
         self.wants_fragments = False
         self.wants_progress = False
+        # Whether events were sent since the last periodic progress notification was due.
         self.had_events = False
         self.phase = Phase.CANCELED
         self.next_revision = 0
@@ -113,6 +114,7 @@ class StreamState:
     def must_delay(self) -> bool:
         """Trigger the failpoint that tests use to delay watch responses. Return whether this
         stream's next response must wait."""
+        # The delay has just ended, so let one response pass without triggering the failpoint again.
         if self._is_past_delay:
             self._is_past_delay = False
             return False

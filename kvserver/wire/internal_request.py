@@ -48,6 +48,7 @@ class RequestHeaderEncoder:
                 # etcd 3.6 and older could create such a user. Refuse the request, because
                 # etcd 3.7 couldn't parse an entry with this name.
                 raise PermissionDenied from None
+            # 0x12 and 0x18 are the tags of the fields `username` and `auth_revision`.
             body = b"%b\x12%b%b\x18%b" % (body, varint(len(name)), name, varint(auth_revision))
         return b"%b%b\x08%b" % (_HEADER_TAG, varint(len(body) + 1), body)
 
@@ -88,8 +89,12 @@ def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
 
 
 def decode_internal_request(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:
-    """Decode an `InternalRaftRequest` with `decode_trusted`. Raises `DecodeError` for invalid data,
-    and for a v2 request of etcd 3.5 or older (spec/raft-wire.md W7)."""
+    """Decode an `InternalRaftRequest`. Return the request, and its string fields that aren't valid
+    UTF-8 (see `decode_trusted`).
+
+    Raises `DecodeError` for invalid data, and for a v2 request of etcd 3.5 or older
+    (spec/raft-wire.md W7)."""
     if data and data[0] == _ID_TAG:
+        # This may be a v2 request. Parse strictly, because only a parse error identifies it.
         return internal_pb2.InternalRaftRequest.FromString(data), {}
     return decode_trusted(internal_pb2.InternalRaftRequest, data)

@@ -10,7 +10,9 @@ from kvserver.wire.varint import number_field, varint
 
 
 class ResponseHeaderEncoder:
-    """Encodes `header { cluster_id member_id revision raft_term }` with its tag and length."""
+    """Encodes `header { cluster_id member_id revision raft_term }` with its tag and length.
+
+    The protobuf tags are 0x0a for `header`, and 0x08, 0x10, 0x18 and 0x20 for its four fields."""
 
     __slots__ = ("_encoded", "_encoded_ids", "_encoded_term", "_revision", "_term")
 

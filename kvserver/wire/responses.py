@@ -83,7 +83,10 @@ def nested_txn_prefix(response_bytes: int) -> bytes:
 
 
 def keep_alive_response(header: bytes, plain_request: bytes, ttl_seconds: int) -> bytes:
-    """Encode a `LeaseKeepAliveResponse` with a positive TTL. The ID is copied from the request."""
+    """Encode a `LeaseKeepAliveResponse` with a positive TTL.
+
+    `plain_request` is the encoded request, from which the lease ID is copied. It must contain only
+    the ID field, which `plain_keep_alive` checks."""
     return b"%b\x10%b\x18%b" % (header, plain_request[1:], varint(ttl_seconds))
 
 

@@ -72,6 +72,8 @@ def encode_record(kind: RecordType, data: bytes, crc: int) -> tuple[bytes, int]:
 def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -> int:
     """Encode raft `entries` as WAL frames, append the frames to `out`, and return the updated
     running CRC. Numeric fields are written even if they are zero, as in etcd up to 3.6."""
+    # The protobuf tags of an entry are \x08 (type), \x10 (term), \x18 (index) and \x22 (data).
+    # `prefix` is the entry up to the tag of its index. `head` is the record up to its data.
     prefix = b""
     last_term = last_kind = -1
     for index, term, kind, data in entries:

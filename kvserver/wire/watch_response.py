@@ -23,7 +23,8 @@ def watch_id_field(watch_id: int) -> bytes:
 
 
 def event_entry(is_delete: bool, kv: bytes, prev_kv: bytes | None) -> bytes:
-    """Encode one element of `WatchResponse.events`."""
+    """Encode one element of `WatchResponse.events`. `kv` and `prev_kv` are encoded `KeyValue`s."""
+    # The protobuf tags: 0x5a is WatchResponse.events, 0x12 is Event.kv, and 0x1a is Event.prev_kv.
     kv_head = b"%b\x12%b" % (_DELETE_TYPE if is_delete else b"", varint(len(kv)))
     size = len(kv_head) + len(kv)
     if prev_kv is None:

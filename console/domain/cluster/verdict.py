@@ -52,7 +52,9 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
     to the time since that member last responded."""
     finding = health.findings[0]
     summary = finding.summary
-    if summary.startswith(f"{finding.title} ("):  # the title is always shown next to the text
+    # Remove the title from the summary, because the title is always shown next to the text.
+    # "Title (the reason)." becomes "The reason.", and "Title." becomes empty.
+    if summary.startswith(f"{finding.title} ("):
         reason = summary.removeprefix(f"{finding.title} (").removesuffix(").")
         summary = f"{reason[:1].upper()}{reason[1:]}."
     texts = ["" if summary == f"{finding.title}." else summary, finding.advice]

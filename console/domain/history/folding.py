@@ -46,8 +46,10 @@ class Fold:
     def of(cls, entry: TimelineEntry) -> Fold:
         """Create the row for one revision.
 
-        A revision that only created several keys, or only deleted several keys, gets no lines. The
-        exception is a remark that the first deleted key had a lease."""
+        The row has lines that describe the changed values, except in two cases:
+
+        - The revision only created several keys: there are no lines.
+        - It only deleted several keys: there is just a remark if the first key had a lease."""
         lines = []
         if entry.is_one_key or entry.verb == "changed":
             lines = [line for event in entry.sample for line in lines_of(event)]

@@ -19,9 +19,10 @@ RIGHT_MARGIN = 4
 class KeyVersions:
     """A page of a key's changes, newest first.
 
-    The next page starts at `next_revision`, which is 0 on the last page. If the search for older
-    deletions stopped early, `unread` is the newest revision that wasn't searched; otherwise it is
-    0."""
+    The next page starts at `next_revision`, which is 0 on the last page.
+
+    Finding a key's deletions needs a search of the cluster's history, which may stop early.
+    `unread` is the newest revision that wasn't searched, or 0 if the search didn't stop early."""
 
     events: list[Event]
     next_revision: int = 0

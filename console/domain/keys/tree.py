@@ -31,7 +31,8 @@ FOLDERS_MAX = 256
 
 FEW_KEYS = 4
 MANY_KEYS = 128
-"""The Range limits for listing a folder: small while it yields subfolders, large for plain keys."""
+"""The lowest and the highest `limit` of a Range call. The limit is halved after a response that
+ends inside a subfolder, because the keys of subfolders aren't listed. Otherwise it is doubled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,10 @@ class Node:
 @dataclass(frozen=True, slots=True)
 class Branch:
     """One page of a folder's keys and subfolders. `rest` is the key at which the next page starts,
-    or None if this is the last page."""
+    or None if this is the last page.
+
+    `total` counts the keys from the start of this page to the end of the folder, including the keys
+    in subfolders. `calls` is the number of Range calls that were made for this page."""
 
     prefix: bytes
     nodes: tuple[Node, ...]

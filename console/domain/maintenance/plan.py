@@ -87,8 +87,9 @@ class MemberHash:
     compacted: int
     failure: str = ""
     lower_revision: int = 0
-    """Normally 0. If the member has caught up, but is still below the requested revision, this is
-    the revision that was hashed instead."""
+    """The revision that was hashed instead of the requested one; normally 0. It is set if the
+    member has caught up with the Raft log but still lacks the requested revision, which means that
+    its data differs."""
 
     @property
     def hex(self) -> str:

@@ -18,13 +18,14 @@ from kvserver.admin.health.diagnosis import check_database, is_defragmenting_eno
 HISTORY_SHARE = 0.3
 """The history is reported if old versions take more than this share of all stored data."""
 CHURN_MIN = 10
-"""A key prefix is reported as frequently rewritten from this many old versions per live key."""
+"""A key prefix is reported as frequently rewritten if it has at least this many old versions per
+live key."""
 UNTOUCHED_SHARE = 0.3
 """A prefix's `untouched_keys` are reported only if they are at least this share of all live
 keys."""
 FORECAST_SPAN_MIN = timedelta(hours=1)
 RECORDS_MIN = 100
-"""The minimum number of records or keys from which a size problem is reported."""
+"""Old versions and untouched keys are reported only if there are at least this many."""
 
 
 @dataclass(slots=True)

@@ -3,7 +3,8 @@
 The file holds current values, history, overhead and free pages. Its size after a defragmentation
 can only be estimated:
 
-- The lower bound is the measured size: the sum of the records that the size scan has counted.
+- The lower bound is the measured size: the current values and the history that the console has
+  counted by reading them (`Reclaim`).
 - The upper bound is the size in use that the member reports. It includes unused parts of pages.
 
 To keep as much history as possible, a compaction is proposed only if even the lower bound is too
@@ -132,4 +133,6 @@ class Space:
         if self.current_bytes > share_max * quota:
             return 0
         target = max(TARGET_SHARE * quota, (self.current_bytes + QUOTA_SHARE_MAX * quota) / 2)
-        return self.reclaim.revision_freeing((used - int(target)) * self.measured_bytes // used)
+        excess_bytes = used - int(target)
+        excess_record_bytes = excess_bytes * self.measured_bytes // used  # without the overhead
+        return self.reclaim.revision_freeing(excess_record_bytes)

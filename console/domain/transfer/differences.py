@@ -92,6 +92,7 @@ def difference(
         deletion = Difference(Change(now.key, now.mod_revision, None))
         return deletion.with_caution(Caution.LEASED, when=now.lease)
     base = now.mod_revision if now else 0
+    # Attach the wanted lease if it can be used. Otherwise an existing key keeps its current lease.
     change = Leased.ATTACH.change(wanted.key, wanted.value or b"", wanted.lease, base, may_attach)
     if change is None:  # the key is new, and its lease can't be used
         return Difference(Change(wanted.key, 0, wanted.value or b""), Caution.PERMANENT)

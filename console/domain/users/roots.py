@@ -56,7 +56,8 @@ def pieces_of(span: Span) -> Iterator[Root]:
         end = None if bound == FROM_NUL else bound
         prefix_span = Span(at, end)
         key_span = Span(at, after(at))
-        if at and not key_span.covers(span) and span.covers(prefix_span):
+        is_single_key = key_span.covers(span)
+        if at and not is_single_key and span.covers(prefix_span):
             yield Root(prefix_span, prefix=at)
             at = end
         else:

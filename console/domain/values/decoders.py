@@ -225,6 +225,7 @@ def decode_text(value: bytes) -> Decoded:
 def _cut_text(text: str, size: int) -> Decoded:
     if len(text) <= SHOWN_BYTES_MAX:
         return Decoded(visible(text), size, size)
+    # The text can be longer than the value. Keep `shown` below `size`, so that `is_cut` is true.
     return Decoded(visible(text[:SHOWN_BYTES_MAX]), min(SHOWN_BYTES_MAX, size - 1), size)
 
 
@@ -322,7 +323,7 @@ def decode_gzip(value: bytes) -> Decoded:
     with suppress(UnicodeDecodeError):  # drop an incomplete last character of a text
         content = codecs.getincrementaldecoder("utf-8")().decode(content).encode()
     decoded = _decode_content(content)
-    shown = min(decoded.shown, INFLATED_BYTES_MAX - 1)
+    shown = min(decoded.shown, INFLATED_BYTES_MAX - 1)  # below `size`, so that `is_cut` is true
     return replace(decoded, shown=shown, size=INFLATED_BYTES_MAX, is_size_known=False)
 
 

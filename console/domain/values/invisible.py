@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 
 MARKS_MAX = 10_000
-"""Limits the size of a page."""
+"""The maximum number of marks in one text. Each mark adds an HTML element to the page."""
 
 _INVISIBLE = re.compile(
     r"(?P<cr>\r)"
+    # Spaces and tabs at the end of a line. Highlighting tags and carriage returns may follow them.
     r"|(?P<trailing>(?<![ \t])[ \t]++(?=(?:</?mark>|</span>|\r)*+$))"
     r"|(?P<blank>[\xa0\u034f\u115f\u1160\u1680\u2000-\u200a\u202f\u205f\u2800\u3000\u3164\uffa0])",
     re.MULTILINE,
@@ -16,8 +17,10 @@ _INVISIBLE = re.compile(
 
 
 def mark_invisible(html: str) -> str:
-    """Wrap carriage returns, trailing spaces and unusual blanks of escaped text in elements that
-    the stylesheet makes visible. The text is unchanged, so it can be copied."""
+    """Mark the carriage returns, trailing spaces and unusual spaces in `html`, an escaped value.
+
+    Each is wrapped in a <span> that the stylesheet makes visible. The characters themselves stay,
+    so a user who copies the text gets the original."""
     return _INVISIBLE.sub(_mark, html, count=MARKS_MAX)
 
 

@@ -24,8 +24,8 @@ the runner is replaced."""
 class ContinuousBackups(Ticker):
     """Runs one `ConnectionRunner` for each continuous backup that is turned on.
 
-    Unlike an `exclusive` task, this ticker runs in every process, because it must stop its runners
-    when the process loses the background lease. The ticker's thread owns the runners."""
+    Every process calls `update` regularly, even without the background lease, because a process
+    that has lost the lease must stop its runners. The ticker's thread owns the runners."""
 
     def __init__(self) -> None:
         super().__init__("continuous backups", lambda: TICK_SECONDS, self.update)
@@ -35,6 +35,7 @@ class ContinuousBackups(Ticker):
         """Start and stop runners to match the backup settings. Save each runner's error in the
         database, so that other console processes can show it."""
         turned_on = ContinuousBackup.objects.filter(is_on=True).select_related("cluster")
+        # A cluster with a `backup_url` is already backed up by a service outside the console.
         rows = [row for row in turned_on if not row.cluster.backup_url] if lease.is_held else []
         wanted = {(row.cluster.pk, row.cluster.changed_at, row.keep_days): row for row in rows}
         self._stop_runners(self._runners.keys() - wanted.keys())

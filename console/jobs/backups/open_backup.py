@@ -53,8 +53,9 @@ class OpenBackup(Worker):
         [step] = self.job.steps
         self.check_allowed()
         self.begin(step)
+        file_name = step["member"]  # a step's title is always stored as "member"
         try:
-            path = file_of(self.job.cluster, step["member"])
+            path = file_of(self.job.cluster, file_name)
             build(
                 index_path(path),
                 _entries(self.dependencies.read(str(path))),
@@ -62,8 +63,8 @@ class OpenBackup(Worker):
             )
         except (ArchiveError, BackupError, OSError) as error:
             message = f"The snapshot cannot be opened: {error}."
-            if isinstance(error, BackupError) and uploads.is_upload(step["member"]):
-                archive().remove(f"{self.job.cluster.snapshot_directory}/{step['member']}")
+            if isinstance(error, BackupError) and uploads.is_upload(file_name):
+                archive().remove(f"{self.job.cluster.snapshot_directory}/{file_name}")
                 message += " The uploaded file was removed."
             raise Stopped(message) from None
         self.finish(step, f"{step['done']} records read")

@@ -262,9 +262,11 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
 def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     """Delete the expired snapshots in `folder`, and return the number of deleted snapshots.
 
-    If the connection led to other clusters earlier, their snapshots are in other folders. These are
-    deleted too if they are older than a snapshot that expires now, except for the last snapshot of
-    each cluster. `actor` is recorded in the audit log."""
+    Each cluster ID has its own folder, so a connection has several folders if its cluster was
+    replaced. When a snapshot in `folder` expires, the older snapshots in the other folders are
+    deleted too. But the newest snapshot of each earlier cluster is kept.
+
+    `actor` is recorded in the audit log."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     count = schedule.keep_count if schedule else 0
     days = schedule.keep_days if schedule else 0

@@ -64,6 +64,8 @@ class Requests:
     def defragment(
         self, member: Member, compacted: int, report: Callable[[float], None]
     ) -> Sizes | None:
+        """Defragment `member` after it has finished compacting at revision `compacted` (0: don't
+        wait). `report` gets the progress, from 0 to 1. Return the new sizes, or None if unknown."""
         return maintenance.defragment(self._writer, member, compacted, report)
 
     def move(self, leader: Member, target: Member) -> None:
@@ -114,7 +116,9 @@ class FreeSpace(Worker):
         self._etcdctl = etcdctl_for(job.cluster)
         self._revision: int = job.result.get("revision", 0)
         self._members = [step for step in job.steps if step["id"] not in TITLES]
+        """The steps that each defragment one member."""
         self._stages = {step["id"]: step for step in job.steps if step["id"] in TITLES}
+        """The other steps (compact, disarm and test), by ID."""
 
     def work(self) -> str:
         growth = forecast(sizes_in_use(self.job.cluster), quota_bytes=0)
@@ -125,6 +129,7 @@ class FreeSpace(Worker):
             self._run_stage(TEST, self._test_write)
         finally:
             sampler.forget(self.job.cluster)
+        # Estimate the days until the first database reaches its quota.
         spaces = _spaces(self._requests.read_health())
         room = [
             space.quota_bytes - space.sizes.in_use_bytes for space in spaces if space.quota_bytes

@@ -137,7 +137,8 @@ def from_file(
     that the file names, if these still exist. Raises `BadPlan` if the file has no keys and
     `deletes` is false.
 
-    `kind` is the file's format. `restores` is passed to `difference`."""
+    `kind` is the file's format. With `restores`, a key that has no lease in the file loses its
+    current lease."""
     name = parse(prefix)
     may_attach = _lease_checker(reader) if attaches else _no_lease
     seen: set[bytes] = set()
@@ -188,7 +189,8 @@ def to_revision(
 
 @dataclass(frozen=True, slots=True)
 class _Write:
-    """A past write of a key. If its outcome is unknown, `revision` is 0 and `value` is set."""
+    """A past write of a key. `revision` is 0 if it is unknown whether the write was applied. A put
+    is then recognized by its `value` instead."""
 
     key: bytes
     is_deletion: bool
@@ -373,7 +375,7 @@ def _recompute_difference(
     them."""
     change = old.change
     now = current[old.change.key]
-    if origin := old.origin:
+    if origin := old.origin:  # a move; `origin` deletes the old key or restores its earlier value
         source = current[origin.key]
         value = origin.value
         previous = None if value is None else KeyFileEntry(origin.key, value, origin.lease, 0)
@@ -389,9 +391,9 @@ def _recompute_difference(
         found = difference(wanted, now, may_attach, restores=old.is_permanent_put)
     if found is None:
         return None
-    current_bases = [write.base for write in found.changes]
-    previewed_bases = [write.base for write in old.changes]
-    has_changed = current_bases != previewed_bases
+    current_mod_revisions = [write.base for write in found.changes]
+    previewed_mod_revisions = [write.base for write in old.changes]
+    has_changed = current_mod_revisions != previewed_mod_revisions
     found = replace(found, cautions=found.cautions & ~old.cautions)
     return found.with_caution(Caution.CHANGED, when=has_changed)
 

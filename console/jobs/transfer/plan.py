@@ -310,7 +310,9 @@ class Plan:
         `how` is "all" to select them, "none" to deselect them, or "only" to select them and
         deselect all other rows. A row with a caution is added only if the user has accepted that
         caution (see `include`), or filters by it."""
-        is_wanted = "(is_selected OR NOT cautions & ~(:caution | (SELECT included FROM plan)))"
+        allowed_cautions = "(:caution | (SELECT included FROM plan))"
+        has_other_caution = f"cautions & ~{allowed_cautions}"
+        is_wanted = f"(is_selected OR NOT {has_other_caution})"
         with self._database:
             self._select("0" if how == "none" else is_wanted, MATCHES_FILTER, shown.parameters)
             if how == "only":

@@ -151,12 +151,14 @@ class WriteJob(_PlanJob):
             check_cluster(self.writer, plan, first.difference.key)
             self.revision = self.writer.newest_revision(one_key(first.difference.key))
         rows = plan.selected()
-        if plan.facts.listed_at and self.step["total"] > batches.OPS_MAX:
+        deletes_whole_range = bool(plan.facts.listed_at)
+        if deletes_whole_range and self.step["total"] > batches.OPS_MAX:
             parts = blocks(rows, RANGE_KEYS_MAX)
             # Only the parts that can't be deleted as ranges remain for the batches.
             rows = chain.from_iterable(part for part in parts if not self._delete_ranges(part))
         self.rows_max = batches.OPS_MAX
         for batch in batches_of(plan, rows):
+            # `is_split` is set if a single transaction was too large in an earlier attempt.
             is_atomic = len(batch) == self.step["total"] and not plan.facts.is_split
             self._write_batch(batch, is_atomic=is_atomic)
 
@@ -191,6 +193,8 @@ class WriteJob(_PlanJob):
         for run in _consecutive_runs(rows):
             keys = [row.difference.key for row in run]
             ranges[KeyRange(keys[0], after(keys[-1]))] = len(keys)
+        # `listed_at` is the revision at which the preview read the keys. If the cluster's revision
+        # is lower now, as after a restore, comparing with `listed_at` can't detect changes.
         listed_at = self.plan.facts.listed_at
         if len(ranges) > batches.OPS_MAX or self.revision < listed_at:
             return False
@@ -255,9 +259,9 @@ class WriteJob(_PlanJob):
     def _record(self, rows: list[Row], revision: int) -> None:
         """Mark `rows` as written at `revision`. If `revision` is 0, mark them as not written."""
         if revision:
-            self.plan.mark(rows, revision - 1, is_written=True)
+            self.plan.mark(rows, before=revision - 1, is_written=True)
         else:
-            self.plan.mark(rows, 0, is_written=False)
+            self.plan.mark(rows, before=0, is_written=False)
         self.step["is_unconfirmed"] = False
 
     def _skip(self, rows: list[Row]) -> None:

@@ -119,8 +119,10 @@ class Command(BaseCommand):
         """Run the members and the console as child processes, until SIGINT or SIGTERM or until the
         last member exits. The members keep running if the console is killed."""
         # Make SIGTERM raise KeyboardInterrupt, so that the children are stopped.
-        # Don't do this in the console process, which has nothing to clean up before Twisted handles
-        # signals. It could miss the signal, because Python ignores exceptions in finalizers.
+        #
+        # The console's process doesn't do this, because it has nothing to clean up before its web
+        # server (Twisted) handles signals. The handler could also lose a SIGTERM: Python ignores a
+        # KeyboardInterrupt that is raised inside a finalizer.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         host = options["console_host"]
         port = options["console_port"]

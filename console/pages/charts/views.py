@@ -161,6 +161,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     else:
         charts = charts_of(slot_samples, span, size, quota)
         url = page_url(cluster, "over_time", span=name)
+    includes_now = span.until > now
     return {
         "charts_url": url,
         "span": name,
@@ -174,8 +175,9 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
         "events": events,
         "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
         "has_gaps": any(event.kind == "gap" for event in events),
+        # Each item is (finding, link text, name of the linked view).
         "findings": [
-            (finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings if span.until > now
+            (finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings if includes_now
         ],
         "is_sampled": cluster.is_monitored,
         "has_samples": len({sample.second for sample in slot_samples}) > 1,

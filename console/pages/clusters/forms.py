@@ -31,9 +31,11 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
     etcd_password = PasswordField(required=False, label="Password")
     tls_key = forms.CharField(required=False, label="Client key (PEM)")
     forget_secrets = forms.BooleanField(required=False)
+    """Removes the stored password and client key."""
     is_replaced = forms.BooleanField(required=False)
     """Confirms that another cluster now runs at the endpoints. Clears the stored cluster ID."""
     test = forms.BooleanField(required=False)
+    """Tests the connection with the entered settings, instead of saving them."""
 
     class Meta:
         model = Cluster
@@ -96,6 +98,7 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         """Raise `ValidationError` if the name has invisible or misleading characters. Users must be
         able to type the name, to confirm dangerous actions."""
         name: str = self.cleaned_data["name"]
+        # `show` escapes invisible characters. It also doubles backslashes, which are allowed.
         if show(name.encode()) != name.replace("\\", "\\\\"):
             raise forms.ValidationError("Remove the invisible characters from this name.")
         return name

@@ -63,6 +63,8 @@ def older_search(
 
     The next request starts at the revision `unread` and searches backwards, `size` revisions at
     first. `has_found` means that this request has found a change, which pauses the search."""
+    # In the URL, `at` is the revision at which a request starts to search. `a` and `b` are the two
+    # revisions that a key's history page compares.
     fields = [*query_pairs(request, "at", "older", "a", "b"), ("at", str(unread))]
     has_advanced = request.GET.get("at") != str(unread)
     delays_writes = request.reader.replay_delays_writes()

@@ -116,8 +116,10 @@ class Search:
         self._is_approximate = any(bounds and not bounds.is_exact for bounds in (since, until))
         self._first = max(since.first if since else 0, compacted + 1, FIRST_WRITE_REVISION)
         self._recent_start = request.reader.recent_start(newest, compacted)
+        """The oldest revision that can be read without delaying the cluster's writes."""
         self._last = min(until.last if until else newest, position or newest, newest)
         self._size = number_of(request.GET.get("older", ""))
+        """How many revisions the next batch covers; 0 for the default."""
         self.unread = self._last
         """The revision at which the next page begins."""
 
@@ -137,7 +139,8 @@ class Search:
             yield part.entries
 
     def context(self, *, has_found: bool) -> dict[str, Any]:
-        """The template context that says what was searched, and how to continue."""
+        """Return the template context that says what was searched, and how to continue. `has_found`
+        is whether this request has found any change to show."""
         request = self._request
         newest = self.newest
         compacted = self._compacted
@@ -156,6 +159,8 @@ class Search:
         if has_more and self.unread >= self._recent_start and not continues_automatically:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
         elif has_more:
+            # The number of recent revisions is normally one of the fixed limits. Any other number
+            # suggests that large changes have reduced it (replay_limit.py).
             recent_count = newest - self._recent_start + 1
             is_shortened = recent_count not in REVISION_LIMITS
             context["stops_at_large_change"] = (

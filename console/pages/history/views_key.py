@@ -21,8 +21,8 @@ from console.web.key_urls import key_of, key_url, number_of
 from kvserver.client.key_ranges import one_key
 
 SEARCH_REVISIONS_MIN = 50_000
-"""How many revisions one request searches at first to find out when a key was deleted. Each further
-request doubles the number of revisions searched so far."""
+"""To find out when a key was deleted, the page must search past events. The first request searches
+at most this many revisions. Each request for older history searches at least this many."""
 
 
 @allow(Role.VIEWER)
@@ -49,7 +49,9 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     until = min(position or newest, newest)
     start = max(replay_from(request, newest, compacted), newest - SEARCH_REVISIONS_MIN)
     if wants_older_history(request):
-        start = until - max(SEARCH_REVISIONS_MIN, newest - until)
+        # Search as many revisions as all earlier requests together.
+        already_searched = newest - until
+        start = until - max(SEARCH_REVISIONS_MIN, already_searched)
     page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)
     context: dict[str, Any] = {
         "found": current,

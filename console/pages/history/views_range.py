@@ -129,6 +129,7 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
         "gone": [DeletedKey(event) for event in deleted.values()],
         "deletions": rows_of(request.cluster, bulk_deletions[:DELETIONS_SHOWN], only_deleted="on"),
         "changes": changes_of(request.cluster, deleted.values()),
+        # The number of unlisted deletions: an entry keeps only its revision's first deletions.
         "dropped": sum(entry.kinds["delete"] - len(entry.deletions) for entry in entries),
     }
 
@@ -160,6 +161,7 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
             page["older"] = older_search(request, revision, newest, compacted, has_found=False)
         entries = list(entries_of(replayed.events)) if replayed else []
         if replayed and replayed.left_out:
+            # `replayed` has only some of the events, but the summary row must count them all.
             entries = list(entries_of(request.reader.events_at(EVERYTHING, revision)))
     context = {
         **page,

@@ -72,6 +72,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         context = {**common, "denied": error, "shows": "list", "roots": roots}
         if roots and not page.revision:
             first_root, _ = roots[0]
+            # The page needs a key that the etcd user may read, to check for changes.
             context["live_key"] = first_root.span.start or page.range.start
         if roots:
             context |= _tree_context(request, view_options, prefix, start, page.revision)
@@ -128,6 +129,8 @@ def _prefix_context(
 def _tree_context(
     request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, start: bytes | None, pin: int
 ) -> dict[str, Any]:
+    """Return the template context of the tree, which lists the children of `prefix` from the key
+    `start` on. The tree is read at the revision `pin`, unless `view_options` has a revision."""
     if view_options.is_flat or request.headers.get("X-Without-Tree"):
         return {}
     reader = within_own_ranges(request.reader).reading(is_serializable=view_options.is_serializable)

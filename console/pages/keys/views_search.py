@@ -93,7 +93,8 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
 def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
     """Return the search text if any key starts with it, or else b"".
 
-    The page can then link to the list of those keys, which needs no scan."""
+    The page can then link to the list of those keys, which needs no scan. This is checked only in
+    the first step of a search in all key names, and only if the text has no wildcard."""
     needle = wanted.needle
     if wanted.progress.scanned or wanted.prefix or needle.in_values or needle.following:
         return b""

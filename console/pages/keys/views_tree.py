@@ -17,9 +17,17 @@ from kvserver.client.key_ranges import KeyRange
 
 @allow(Role.VIEWER, own_ranges=True)
 def tree(request: ConsoleRequest) -> HttpResponse:
-    """Render the key browser's folder tree as an HTML fragment for htmx. If the query has `level`,
-    render only the contents of one folder. Requests not made by htmx are redirected to the key
-    browser."""
+    """Render the key browser's folder tree as an HTML fragment for htmx. Requests not made by htmx
+    are redirected to the key browser.
+
+    The query's parameters are:
+
+    - `prefix`: the folder to list, from the key `start` on.
+    - `pin`: the revision to read at, unless the view options have a revision.
+    - `level`: the depth of the folder's rows in the tree. If given, only these rows are rendered,
+      without the parent folders.
+    - `key`: the selected key. With `level`, only one row is rendered: this key, or the subfolder
+      that contains it."""
     try:
         view_options = ViewOptions.from_query(request.GET)
         prefix = bytes_of(request.GET.get("prefix", ""))
@@ -32,7 +40,7 @@ def tree(request: ConsoleRequest) -> HttpResponse:
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
     nodes_max = NODES_MAX
-    if level and chosen:  # only the row that contains this key
+    if level and chosen:
         start = folder_of(chosen, prefix, view_options.separator) or chosen
         nodes_max = 1
     reader = request.reader.reading(is_serializable=view_options.is_serializable)

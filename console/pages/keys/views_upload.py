@@ -42,6 +42,8 @@ def upload_value(request: WriteRequest) -> HttpResponse:
 def _put(
     request: WriteRequest, key: bytes, base: int, value: bytes, page: dict[str, Any]
 ) -> HttpResponse:
+    """Write `value` if the key still has the mod_revision `base`, which the user saw. If `base` is
+    0, the key must not exist. An existing key keeps its lease."""
     try:
         written = put_key(request, "upload value", Put(key, value, 0, bool(base)), base=base)
     except ClusterError as error:

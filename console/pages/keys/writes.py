@@ -60,15 +60,19 @@ def note_result(row: AuditRow, is_done: bool, revision: int) -> None:
 def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) -> None:
     """Show a success message with an Undo button.
 
-    `mod` is the revision of the write, and `to` is the revision that Undo restores.
+    `verb` begins the message, and must be "Deleted" for a deletion. `mod` is the revision of the
+    write. `to` is the revision that Undo restores; with 0, Undo deletes the key.
     """
     undo = key_url(request.cluster, key, "undo_put", mod=0 if verb == "Deleted" else mod, to=to)
     messages.success(request, f"{verb} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
 
 
 def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
-    """Return the `Put` that restores the key version `old`, with the lease that the posted form
-    chooses. Returns None if the user must first make that choice."""
+    """Return the `Put` that restores the key version `old`.
+
+    The posted form chooses the lease: "keep" (the key's current lease), "old" (the lease of `old`)
+    or "none". If the key has been deleted and `old` had a lease, the user must choose "old" or
+    "none". Without that choice, the result is None."""
     choice = RestoreForm.posted(request).cleaned_or_raise()["lease"]
     leased = Leased({"old": Leased.ATTACH, "none": Leased.PERMANENT}.get(choice, Leased.SKIP))
     # Assume that the old lease exists. If it has ended, the cluster rejects the put.

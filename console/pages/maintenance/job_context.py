@@ -115,6 +115,7 @@ class Phase:
 
 def phases_of(job: Job, steps: list[DisplayedStep]) -> list[Phase]:
     """Return the job's phases. The steps that defragment the members form a single phase."""
+    # `TITLES` has the steps for the whole cluster. Each other step defragments one member.
     members = tuple(step for step in steps if step.id not in TITLES)
     phases = []
     for step in steps:
@@ -170,6 +171,7 @@ def job_context(job: Job) -> dict[str, Any]:
 
 def _result_url(job: Job, url_name: str) -> str:
     url = reverse(url_name, args=[job.cluster.slug]) if url_name else ""
+    # A job that opens a backup stores the file's name as the title (`member`) of its first step.
     return query_url(url, file=job.steps[0]["member"]) if job.kind == Job.Kind.OPEN else url
 
 

@@ -184,6 +184,7 @@ class SpacePlan:
     revision: int
     members: list[Member]
     is_one_member: bool
+    """Whether the user selected a single member instead of the whole cluster."""
 
     @property
     def disarms(self) -> bool:
@@ -207,7 +208,8 @@ class SpacePlan:
 
     @property
     def sizes(self) -> list[tuple[Member, int, int | None]]:
-        """For each member: (member, file size, largest size afterwards or None), in bytes."""
+        """For each member: (member, file size now, upper bound on the size after the plan has run).
+        Sizes are in bytes. The bound is None if the compaction's effect wasn't measured."""
         sizes = []
         for member in self.members:
             if space := self.usage.space_of(member):

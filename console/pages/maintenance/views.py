@@ -56,7 +56,7 @@ def _suggestions(request: ConsoleRequest, usage: Usage) -> list[tuple[str, int]]
         return []
     fitting_revision = usage.fullest.fitting_revision() if usage.fullest else 0
     choices = [("as much as fits", fitting_revision), *revisions_before(request.cluster)]
-    if usage.reclaim:
+    if usage.reclaim:  # set if a recent scan has measured the size of the history
         choices.append(("changes since the measurement", usage.reclaim.newest))
     choices = [
         (text, revision)

@@ -64,6 +64,10 @@ def _nothing_to_do(request: WriteRequest) -> HttpResponse:
 
 
 def _start(request: WriteRequest, plan: SpacePlan, confirmed_plan: dict[str, Any]) -> HttpResponse:
+    """Start the job, and redirect to its page.
+
+    `plan` was computed from the cluster's current state. `confirmed_plan` has the fields of
+    `ConfirmedPlanForm`, and decides which members are defragmented."""
     all_members = [row.member for row in in_order(plan.usage.health.rows)]
     members = [
         member for member in all_members if member.hex_id in confirmed_plan["members"].split()
@@ -75,7 +79,7 @@ def _start(request: WriteRequest, plan: SpacePlan, confirmed_plan: dict[str, Any
     result = {
         "revision": plan.revision,
         "despite": confirmed_plan["despite"].split(),
-        "expected": {member.hex_id: after for member, _, after in plan.sizes},
+        "expected": {member.hex_id: size_after for member, _, size_after in plan.sizes},
         "learners": plan.learners,
         "left_out": [
             member.label for member in all_members if is_for_all and member not in members

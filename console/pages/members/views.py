@@ -41,6 +41,7 @@ def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> 
     form.full_clean()
     name = member.name or form.cleaned_data.get("name", "")
     client_url = form.cleaned_data.get("client_url", "")
+    # Reuse the steps of a replacement. The ID 0 means that there is no old member.
     progress = follow(health, 0, name, member.peer_urls)
     shown_step_names = ("start", "promote") if member.is_learner else ("start",)
     promote_url = page_url(

@@ -35,7 +35,7 @@ def member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpRe
 
 
 def _needs_flag_for_latency_metrics(member: Member, metrics: Metrics) -> bool:
-    """Whether the member must be started with an extra flag to report request latencies.
+    """Whether the member must be started with `--metrics=extensive` to report request latencies.
 
     etcd 3.4 to 3.6 report the latency histogram only with that flag. Later versions need no flag,
     but omit the histogram until they have served a request."""

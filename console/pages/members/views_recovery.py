@@ -59,6 +59,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     periods = _newest_period_per_timeline(spans)
     earlier_periods = periods[1:]
     is_continuous_newer = bool(periods) and (snapshot is None or spans[0].end >= snapshot.taken_at)
+    # Choose the backup to offer. `continuous` is the chosen period of the continuous backup, or
+    # None to offer the newest snapshot. `revision` is the last revision in the chosen backup.
     continuous = None
     revision = snapshot.revision if snapshot else None
     if periods:
@@ -72,6 +74,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
 
     status = survivor.member.status if survivor else None
     survivor_revision = status.revision if status else None
+    # The page warns if another backup has a higher revision than the survivor or the chosen backup.
     lowest_revision = min(filter(None, [revision, survivor_revision]), default=0)
     first_member = next((row.member for row in (*running, *health.rows) if row.member.name), None)
     context = page_context("overview", "Recovery") | {
@@ -156,9 +159,9 @@ def _backups_above(
 ) -> list[tuple[datetime, int]]:
     """Return (time, revision) for the backups that may have more data than `revision`.
 
-    A backup is listed if its revision is higher than `revision`, and no later backup reaches its
-    revision. The user must choose among them: the latest backup may come from a stale member, and
-    the backup with the highest revision may be from before a restore."""
+    A backup is listed if its revision is higher than `revision` and than the revisions of all later
+    backups. The user must choose among the listed backups: the latest one may come from a stale
+    member, and the one with the highest revision may be from before a restore."""
     backups = [(snapshot.taken_at, snapshot.revision or 0) for snapshot in snapshots]
     backups += [(span.end, span.period.last_revision) for span in spans if span.period]
     higher = []

@@ -27,7 +27,10 @@ class MemberRow:
     row: MemberHealth
     shown: Any
     seen_seconds: float | None
+    """The time since the member last responded; None if it hasn't since the console started."""
     is_behind_tunnel: bool
+    """Whether the member seems to run, although the console can't reach it. For example, the
+    console may connect through an SSH tunnel to only one member."""
     problems: list[Finding]
 
     @property

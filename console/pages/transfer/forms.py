@@ -193,7 +193,13 @@ class SelectionForm(RowFilterForm):
     the button, so that no other keys are written if the selection changes afterwards:
 
     - `counted` has the numbers of the counted rows on this page.
-    - `others` is a digest of the selection on all other pages."""
+    - `others` is a digest of the selection on all other pages.
+
+    Three fields are for the buttons that select many rows at once:
+
+    - `select` selects "all", "none" or "only" the rows that match the filter.
+    - `include` and `exclude` select and deselect the rows with a `Caution`. A caution is a reason
+      not to select a key by default, for example that the key has a lease."""
 
     listed = _NumberListField()
     ticked = _NumberListField()

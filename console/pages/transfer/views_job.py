@@ -50,6 +50,7 @@ def _is_compacted(request: ConsoleRequest, job: Job) -> bool:
         with open_plan(job.result["plan"]) as plan:
             for row in islice(plan.sent(), 1):  # the job's last write
                 reader = request.reader.reading(is_serializable=True)
+                # Read at a revision from before that write, only to see if it raises `Compacted`.
                 reader.count(one_key(row.difference.key), row.before)
     except (ClusterError, Expired) as error:
         return isinstance(error, Compacted)
@@ -61,9 +62,10 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
     is_own = job.account_id == request.user.pk
     is_running = job.state == Job.State.RUNNING
     is_compare = job.kind == Job.Kind.COMPARE
-    has_ended = not is_running and not is_compare
-    has_plan = has_ended and (directory() / f"{job.result['plan']}.plan").exists()
-    is_unconfirmed = has_ended and step.get("is_unconfirmed")
+    is_ended_write_job = not is_running and not is_compare
+    has_plan = is_ended_write_job and (directory() / f"{job.result['plan']}.plan").exists()
+    # "Unconfirmed" means that the outcome of the job's last write is unknown.
+    is_unconfirmed = is_ended_write_job and step.get("is_unconfirmed")
     has_written = has_plan and (step["done"] or is_unconfirmed)
     is_compacted = has_written and _is_compacted(request, job)
     return {

@@ -124,6 +124,7 @@ def _create_job(request: ConsoleRequest, plan: Plan, kind: str) -> Job:
         "plan": plan.token,
         "title": plan.facts.title,
         "folder": plan.facts.folder,
+        # A job and all jobs that resume it share this token, so that they are undone together.
         "first": plan.facts.resumes or plan.token,
     }
     try:
@@ -188,7 +189,9 @@ def _create_write_job(request: WriteRequest, plan: Plan, selection: dict[str, An
     """Mark the plan as applied, and create the job that writes it.
 
     Return None if the plan is already applied, or if the job could write keys that the user
-    didn't confirm. For example, another tab may have changed the selection."""
+    didn't confirm. For example, another tab may have changed the selection.
+
+    `selection` is the data of a `SelectionForm`, whose docstring explains the fields."""
     ticked = selection["ticked"]
     if not set(ticked).issubset(selection["counted"]):
         return None
@@ -245,6 +248,7 @@ def _selection_context(plan: Plan, row_filter: Filter, row_numbers: list[int]) -
     cautions = [_caution_context(plan, caution) for caution in Caution]
     return {
         "effect": effect(counts),
+        # The form posts "counted" and "others" back, so that a changed selection is detected.
         "counted": plan.ticked(row_numbers),
         "others": plan.digest(row_numbers),
         "deletes": "delete" in counts,

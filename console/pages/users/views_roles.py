@@ -97,6 +97,7 @@ def _all_holders_context(request: ConsoleRequest, role: str) -> dict[str, object
 def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
     reader = request.reader
+    # Users can have the root role even if it was never created. `auth.role` would then fail.
     etcd_role = auth.roles(reader, [name])[0] if name == ROOT else auth.role(reader, name)
     shown = show(name.encode())
     context = users_context(request, "roles", shown) | {

@@ -192,8 +192,11 @@ def _accounts_lacking_role(
 ) -> list[Account]:
     """Return the team's existing console accounts that don't have at least `role` yet.
 
-    An account belongs to the team if its name is in `people`. It also belongs to the team if this
-    form gave it access earlier, and its name is among the `holders` of the team's etcd role."""
+    `holders` are the etcd users that have the team's etcd role. The team's accounts are:
+
+    - the accounts named in `people`;
+    - the accounts named in `holders` that got their console role from this form earlier. The form
+      sets `needs_own_user` on such grants."""
     if not _manages_accounts(request):
         return []
     grants = request.cluster.grants

@@ -44,6 +44,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.forms import CodeInput, LeaseField
 
 PIECES_SHOWN = 50
+"""The result splits a key range into allowed and denied pieces. This limits how many it shows."""
 PASSWORDS_TRIED_MAX = 50
 
 
@@ -142,7 +143,7 @@ def _answer_context(
 
 
 def _missing_permissions(answer: RequestDecision) -> list[tuple[str, Span]]:
-    """Return the permission type and the nearest missing range for each unmet requirement."""
+    """Return the permission type and the first uncovered range for each unmet requirement."""
     return [
         (requirement.right, decision.first_missing)
         for requirement, decision in answer.parts

@@ -70,6 +70,7 @@ class WatchConsumer(LiveConsumer):
         self._may_send = asyncio.Event()
         self._is_paused = False
         self._live_from = 0
+        """The first revision that is written after the feed was opened."""
         self._sent_rows = SentRows()
         await super().connect()
 
@@ -155,13 +156,13 @@ class WatchConsumer(LiveConsumer):
         # The default hardly matters, because the cluster will deny the watch too.
         wanted = {keys: start_revisions.get(keys, page.last + 1) for keys in scope.ranges}
         read = database_sync_to_async(self._recent_revisions, thread_sensitive=False)
-        recent, newest = await read(scope)
+        oldest_allowed, newest = await read(scope)
         self._live_from = newest + 1
         oldest = min(wanted.values())
-        if oldest < recent:  # for example, after a laptop has slept
-            await self.send(skipped_html(self.cluster, oldest, recent - 1))
+        if oldest < oldest_allowed:  # for example, after a laptop has slept
+            await self.send(skipped_html(self.cluster, oldest, oldest_allowed - 1))
         feed: Feed = await database_sync_to_async(Reader(self.cluster).feed)(
-            [(keys, max(start, recent)) for keys, start in wanted.items()],
+            [(keys, max(start, oldest_allowed)) for keys, start in wanted.items()],
             puts=scope.has_puts,
             deletes=scope.has_deletes,
             reached=max(_reached_revision(page), _reached_revision(received)),
@@ -183,7 +184,7 @@ class WatchConsumer(LiveConsumer):
         return 0, 0
 
     def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> str:
-        """Render new rows. If they mask a secret, add the bar that reveals it."""
+        """Render new rows. If a secret in them is masked, add a bar that offers to show it."""
         with masking.request_scope():
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")

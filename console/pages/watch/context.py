@@ -5,7 +5,9 @@ The page has three parts that change:
 - The rows list the events, newest first. Repeated changes of a key can be combined ("folded") into
   one row, so that a busy key doesn't fill the list. A `Fold` holds the changes of one row.
 - The chips are badges that show the state of the watch, such as "live" or "connecting".
-- The counters show, for example, the number of events per second."""
+- The counters show, for example, the number of events per second.
+
+With `oob` in its context, a fragment is an out-of-band swap: htmx finds its place by its ID."""
 
 from __future__ import annotations
 
@@ -126,7 +128,8 @@ def rows_html(
     rows = rows_of(cluster, batch.events, folds=folds)
     rows = [_with_arrival(row, batch, live_from) for row in rows]
     event_counts = [row.fold.times for row in rows]
-    if batch.gaps or batch.left_out.events or sum(event_counts) < len(batch.events):
+    has_events_without_row = sum(event_counts) < len(batch.events)
+    if batch.gaps or batch.left_out.events or has_events_without_row:
         sent.forget()
     for row in rows:
         if folds and not row.is_long:
@@ -208,7 +211,7 @@ def _chip_state(connection: Connection) -> tuple[str, str]:
 @dataclass(frozen=True, slots=True)
 class Counts:
     """The event counters on the watch page. `waiting` is the number of events that arrived while
-    the list was paused, and `kept` is the most that can be buffered."""
+    the list was paused, and `kept` is the maximum number of events that can be buffered."""
 
     rate: int
     waiting: int

@@ -39,7 +39,7 @@ class RangeHistory:
     """The history of one range, or the error from reading it.
 
     `newest` is the cluster's newest revision. `recent_start` is the oldest revision from which the
-    console may replay events."""
+    page reads events, because reading older events can delay etcd's writes."""
 
     keys: KeyRange
     newest: int = 0
@@ -101,7 +101,15 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
             if start < recent:
                 start = max(recent, newest - PAGE_REVISIONS + 1)
             if start > newest:
-                empty_history = History((), start, 0, start - 1, newest, 0, True)
+                empty_history = History(
+                    events=(),
+                    first=start,
+                    compacted=0,
+                    read_to=start - 1,
+                    until=newest,
+                    left_out=0,
+                    is_complete=True,
+                )
                 return RangeHistory(keys, newest, empty_history, recent_start=recent)
             until = min(newest, start + PAGE_REVISIONS - 1)
             scan = reader.scan(keys, start=start, until=until)

@@ -328,6 +328,7 @@ def _member_health(
         percent = 100 * status.db_size_bytes // status.db_quota_bytes
         notes.append(f"database at {percent} % of its quota")
     is_stuck = member.id in observation.stuck_ids
+    # The member gets the first state that applies.
     states = {
         State.NOSPACE: "NOSPACE" in own_alarms,
         State.NO_LEADER: is_cut_off or not status.leader_id,
@@ -363,18 +364,15 @@ def _state_without_status(member: Member, observation: Observation, leader: Memb
     if member.peer_urls and not member.is_started:
         return State.NOT_STARTED
     voters = [other for other in observation.members if not other.is_learner]
-    # A missing connection counts only if the leader or a majority reports it. A minority may itself
-    # be cut off, and a follower may have lost only its own connection.
+    majority = quorum(len(voters))
+    # No peer reports a connection to this member. That shows that the member is down only if the
+    # leader or a majority has responded. A minority may itself be cut off, and a follower may have
+    # lost only its own connection.
     responding_voters = [other for other in voters if other.status]
-    can_trust_peer_metrics = leader in responding_voters or len(responding_voters) >= quorum(
-        len(voters)
-    )
-    is_majority_connected = sum(peers.get(other.id, False) for other in voters) >= quorum(
-        len(voters)
-    )
-    if member.cause is Cause.NOT_READY or (
-        member.id and can_trust_peer_metrics and is_majority_connected
-    ):
+    can_trust_peer_metrics = leader in responding_voters or len(responding_voters) >= majority
+    is_majority_connected = sum(peers.get(other.id, False) for other in voters) >= majority
+    peers_confirm_down = bool(member.id) and can_trust_peer_metrics and is_majority_connected
+    if member.cause is Cause.NOT_READY or peers_confirm_down:
         return State.DOWN
     is_required_voter = bool(member.id) and member in voters and len(voters) <= 2
     if has_quorum and (member is leader or is_required_voter):
@@ -666,6 +664,9 @@ def _check_endpoints(observation: Observation) -> Iterator[Finding]:
 
 
 def _check_certificates(observation: Observation) -> Iterator[Finding]:
+    """Report when each endpoint's certificate expires. The members' other certificates are reported
+    only if they have expired or expire soon."""
+    # The expiry times. Each key is the text that follows "The certificate" in the summary.
     ends = {f"of {endpoint}": end for endpoint, end in observation.certificate_ends.items()}
     soon = observation.wall_seconds + CERTIFICATE_DAYS_MIN * DAY_SECONDS
     for member in observation.members:

@@ -72,8 +72,10 @@ METRICS = (
 
 
 def examine(client: Client, seconds: float) -> Health:
-    """Diagnose a cluster with its metrics, certificates and settings. This waits for an election to
-    end, and watches the logs and disks for some seconds. `seconds` is each request's timeout."""
+    """Diagnose a cluster with its metrics, certificates and settings.
+
+    This can take several seconds: it waits for an election to end, checks that lagging voters make
+    progress, and measures the disks' latency. `seconds` is each request's timeout."""
     observer = Observer(client, guard=EndpointGuard(client))
     observation = observer.observe_progress(seconds)
     while diagnose(observation).has_finding("election"):

@@ -28,6 +28,7 @@ class MemberStatus:
     leader_id: int
     raft_term: int
     raft_index: int
+    """The member's commit index."""
     applied_index: int
     revision: int
     is_learner: bool
@@ -84,6 +85,7 @@ class Member:
     p99_seconds: Mapping[str, float] = field(default_factory=dict)
     """The 99th percentile of each latency in `metrics.LATENCIES` that was measured."""
     clock_offset_seconds: float | None = None
+    """How far the member's clock is ahead of this machine's clock; None if it wasn't measured."""
     last_repair: tuple[str, float] | None = None
     """The member's last repair of its own files: which part was damaged, and the Unix time."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)

@@ -29,8 +29,9 @@ class LogProgress:
         """Record a poll. Return the IDs of the voters that know a leader, but have been behind at
         the same commit index for STUCK_SECONDS."""
         statuses = {member.id: member.status for member in members if member.status}
-        # Compare with the leader of the newest term, if it has responded. The highest index of all
-        # could belong to a member with a different history.
+        # Find the commit index of the leader of the newest term. If that leader hasn't responded,
+        # use the highest index in that term. Members in older terms are ignored here, because a
+        # member with a different history could have a higher index.
         ranks = [
             (status.raft_term, status.leader_id == id_, status.raft_index)
             for id_, status in statuses.items()

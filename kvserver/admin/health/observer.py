@@ -92,6 +92,7 @@ class Observer:
         self._guard = guard
         self._transport = client.transport
         self._configured = client.config.endpoints
+        # Until the members are known, each endpoint stands for one member with the ID 0.
         self._members = members or [
             Member(0, "", False, (str(endpoint),)) for endpoint in client.config.endpoints
         ]
@@ -190,7 +191,10 @@ class Observer:
 
         Advertised URLs are better if a configured endpoint may be a load balancer. The configured
         endpoints are safer if each is a tunnel to one member, because from this machine, an
-        advertised URL may lead to another cluster."""
+        advertised URL may lead to another cluster.
+
+        The configured endpoints count as tunnels unless they are fewer than the members, one of
+        them is an advertised URL, or several members have responded at one of them."""
         configured = self._configured
         members = self._members
         return (
@@ -364,6 +368,7 @@ class Observer:
                 continue
             is_ours = self._is_member(result) or not self._cluster_id
             is_same = is_ours and response.header.member_id == member.id
+            # A member whose ID is still unknown (0) can be matched only by its endpoint.
             if is_same or (not member.id and result.endpoint in endpoints):
                 return replace(
                     member,
@@ -446,6 +451,8 @@ class Observer:
             with suppress(OSError):
                 config = self._transport.config
                 metrics = read_metrics(config, endpoint, seconds, ACTIVE_PEERS, SERVER_ID)
+                # The labels hold member IDs. `ACTIVE_PEERS` has "Local" (the reporting member) and
+                # "Remote" (its peer). `SERVER_ID` has "server_id" (the reporting member).
                 for sample in metrics.samples:
                     for label, hex_id in sample.labels.items():
                         own_label = "Local" if hex_id in learners else "server_id"

@@ -103,6 +103,8 @@ class Replay:
         raise failure or self._client.transport.unavailable()
 
     def _read_from(self, endpoint: Endpoint, fragments: int = 0) -> Iterator[list[Any]]:
+        """Replay from one member. If a response is too large, continue on a new stream that asks
+        for fragmented responses. `fragments` counts these retries."""
         transport = self._client.transport
         stream = WatchStream(transport, endpoint, seconds=self._seconds, fragment_attempt=fragments)
         try:
@@ -222,6 +224,7 @@ class _Watchers:
             return
         if watch_id == self.main_id:
             raise cancellation_error(response, self._stream.endpoint)
+        # The server has rejected a sentinel, so rely on progress responses alone.
         self._progress_responses_needed = PROGRESS_RESPONSES_WITHOUT_SENTINEL
         self._stream.polls_progress = True
 

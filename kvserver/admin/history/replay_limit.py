@@ -49,6 +49,7 @@ def replay_delays_writes(client: Client) -> bool:
     try:
         client.read(lambda stubs: stubs.changes.Authors, changes_pb2.AuthorsRequest())
     except CallFailed as error:
+        # A member that denies access to the service has the service, so it runs Keydeck.
         return error.code is not Code.PERMISSION_DENIED
     return False
 
@@ -101,6 +102,7 @@ class ReplayLimit:
                 # Assume that the next older revisions are as large as the last measured revision.
                 expected_bytes = max(sizes.get(revision + 1, 0), EVENT_BYTES)
                 fitting_revisions = left_bytes // expected_bytes
+                # A step covers about as many revisions as all earlier steps together.
                 doubled_step = newest - revision + FIRST_STEP_REVISIONS
                 step = min(fitting_revisions + 1, doubled_step, step_max)
                 last_measured = max((at for at in sizes if at < revision), default=first - 1)

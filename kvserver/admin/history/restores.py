@@ -11,8 +11,10 @@ BUMP_REVISIONS_MIN = 500_000_000
 """If the revision grows by this much between two observations, a restore is assumed. etcd's guide
 recommends adding a billion to the revision when restoring."""
 WRITES_PER_SECOND_MAX = REVISIONS_PER_SECOND // 2
-"""If the revision grows at least this fast, a restore is assumed. This rule detects a second
-restore soon after the first, which adds fewer revisions than BUMP_REVISIONS_MIN."""
+"""If the revision grows at least this fast, a restore is assumed.
+
+Keydeck's restore computes the new revision from the clock, at REVISIONS_PER_SECOND. So a second
+restore soon after the first adds fewer revisions than BUMP_REVISIONS_MIN."""
 
 
 def was_restored(

@@ -3,6 +3,7 @@
 `table.txt` lists the fields of each struct. Two kinds of field need special handling:
 
 - An embedded struct is a nested message in protobuf, but JSON shows its fields in the outer object.
+  The `Field` of an embedded struct has an empty name.
 - A field that the table doesn't list is kept under a name such as `field30` (see unknown.py)."""
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ class Message:
 
     @cached_property
     def names(self) -> dict[str, Field]:
-        """The fields by JSON name, including those of embedded structs."""
+        """The fields by JSON name. Each name inside an embedded struct maps to the field that
+        holds the whole embedded struct."""
         by_name: dict[str, Field] = {}
         for field in self.fields.values():
             if isinstance(field.codec, Message) and not field.name:
@@ -95,9 +97,10 @@ class Message:
         parts: dict[int, bytes] = {}
         for name, value in (content or {}).items():
             field = self.names.get(name)
+            is_type_meta = bool(self._type_meta) and name in TYPE_META  # added by `read`
             if field is not None and not field.name:
                 embedded.setdefault(field.number, {})[name] = value
-            elif field is None and not (self._type_meta and name in TYPE_META):
+            elif field is None and not is_type_meta:
                 match = NAME.fullmatch(name)
                 number = int(match["number"]) if match else 0
                 if match and match["inner"] and number in self.fields:

@@ -18,6 +18,8 @@ A `type` line lists the fields of a Go struct in order, each as `name:number:typ
 - A field without a name is an embedded struct.
 - The type is a name in `codecs.CODECS`, or a struct. A struct's package is given only if it differs
   from the line's package.
+- A JSON schema's struct may be followed by an alternative that the field can hold instead: `|bool`,
+  `|array` (a list of schemas) or `|names` (a list of strings).
 - Before the type, `*` means a pointer, `[]` a list and `{}` a map.
 - After the type, `?` means `omitempty`, and `!` means `omitzero`.
 - The word `TypeMeta` marks a whole object, which has a kind and an API version.

@@ -32,6 +32,7 @@ class _Dumper(yaml.SafeDumper):
 
 def _text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
     text = valid_text(text)
+    # Ask whether PyYAML would read the text as a string if it had no quotes.
     is_plain = dumper.resolve(yaml.ScalarNode, text, (True, False)) == TEXT  # type: ignore[no-untyped-call]
     style: str | None = None
     if "\n" in text:
@@ -59,6 +60,7 @@ def _string(loader: _Loader, node: yaml.ScalarNode) -> str:
 
 def _number(loader: _Loader, node: yaml.ScalarNode) -> object:
     text = _string(loader, node)
+    # PyYAML reads `22:22` as a number in base 60, and fails on `0x_`, which has no digits.
     if ":" in text or re.fullmatch(r"[-+]?0[bx]_+", text):
         return text
     number = YamlLoader.yaml_constructors[node.tag](loader, node)

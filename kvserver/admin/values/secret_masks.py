@@ -5,8 +5,8 @@ the value:
 
 - If the key's name suggests a secret, such as /db/password, the whole value is masked.
 - JSON and YAML are parsed, and fields with names such as `password` are masked.
-- Their other strings, their comments and all other text are searched with regular expressions, for
-  example for private keys and for passwords in URLs.
+- All other text is searched with regular expressions, for example for private keys and for
+  passwords in URLs. This includes the remaining strings and the comments in JSON and YAML.
 - If gzip, base64 or MessagePack contains a secret, the whole value is masked.
 
 Masking prevents accidental exposure in the console and in kvctl's summaries. It doesn't find every
@@ -77,6 +77,7 @@ _TOKEN = re.compile(
     rb"|hvs\.|AKIA|Bearer )[\w.+/=-]{16,}+)"
 )
 _MESSAGEPACK_FIELD = re.compile(rb"%s[\xa1-\xbf\xc4\xc5\xd9\xda]" % _NAME, re.IGNORECASE)
+"""The name of a secret, followed by a byte that starts a MessagePack string or binary value."""
 _COMMENT = re.compile(rb"(?<=#).+")
 _BASE64 = re.compile(rb"[\w+/\r\n-]{8,}+={0,2}\s*")
 UNPACKED_BYTES_MAX = 4 * 1024 * 1024

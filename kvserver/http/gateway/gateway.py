@@ -79,8 +79,9 @@ class Gateway:
             if len(request.body) > SMALL_BYTES:
                 await _reserve_memory(call, len(request.body))
             if binding.method.is_task:
-                # Release the reserved memory now, to avoid a deadlock. For example, a Campaign
-                # waits for the leader's Resign, and that Resign may be waiting for memory.
+                # An async handler may wait for another request, which may be waiting for memory.
+                # For example, an election's Campaign waits for another client's Resign. Release the
+                # reserved memory now, to avoid this deadlock.
                 request.remote.requests.release(call)
             body = await self._to_protobuf(binding, call, request.body)
             if seconds is not None:
@@ -123,6 +124,7 @@ class Gateway:
         held_bytes = 0
 
         def set_held_bytes(size: int) -> None:
+            """Count `size` bytes of buffered JSON as memory that the connection uses."""
             nonlocal held_bytes
             remote.request_bytes += size - held_bytes
             held_bytes = size

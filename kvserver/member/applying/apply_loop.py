@@ -314,6 +314,7 @@ class ApplyLoop:
         has_events = self._notify_watchers()
         if has_events and self._authors.is_enabled:
             remote = None if waiter is None else getattr(waiter, "remote", None)
+            # A write is "late" if other members may have applied it much earlier than `now`.
             is_late = proposal is None or (
                 now - proposal.started_at > LATE_SECONDS and not self._node.is_alone
             )
@@ -355,6 +356,8 @@ class ApplyLoop:
         )
 
     def _step_deletions(self) -> bool:
+        """Run one step of the long deletions, and schedule the next step after a pause. Always
+        return False, because True would make the `Job` continue without that pause."""
         self._store.index.step_deletions()
         if self._store.index.deletions:
             self._deleting.wake(self._delete_pause_seconds)

@@ -69,6 +69,7 @@ def change_membership(change: ConfChange, index: int, membership: Membership) ->
         learners_max = None
     else:
         member, is_promote, learners_max = _decode_context(change, index)
+    # If an etcd member has proposed to add a learner, the entry lacks the limit on learners.
     if member.is_learner and learners_max is None and kind != UPDATE and not is_promote:
         learners_max = membership.assume_learners_max()
     membership.check_change(kind, member, is_promote=is_promote, learners_max=learners_max)

@@ -45,14 +45,14 @@ class SnapshotInstaller:
         self._storage.install(snapshot, lambda: self._restore(snapshot, done))
 
     def _restore(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
-        index = self._storage.received_index.take(snapshot.index)
-        if index is None:
+        key_index = self._storage.received_index.take(snapshot.index)
+        if key_index is None:
             self._log.warn("pausing requests to rebuild the key index of a received database")
         store = self._state.store
         Job(self._queue, partial(_discard_some, store.index, store.leases)).wake()
-        self._sliced_reads.store_generation += 1
+        self._sliced_reads.store_generation += 1  # aborts the unfinished reads of the old store
         self._compactions.drop()
-        interrupted_compaction = self._state.restore(self._storage.backend, index)
+        interrupted_compaction = self._state.restore(self._storage.backend, key_index)
         if interrupted_compaction is not None:
             self._compactions.add(interrupted_compaction)
         done()

@@ -71,7 +71,8 @@ class Leadership:
         self.leader = leader
         was_leader = self.is_leader
         self.is_leader = leader == self._node.id
-        if not was_leader or not self.is_leader:
+        remains_leader = was_leader and self.is_leader
+        if not remains_leader:
             self._pauses.note_leadership_known()
         self._header.set_term(self._node.term)
         if was_leader and not self.is_leader:

@@ -5,7 +5,11 @@
 - A received snapshot waits to be installed until the WAL has recorded it.
 - An outgoing vote or acknowledgement waits until the state that it confirms is on disk. Otherwise a
   member that crashes could vote twice in one term, or lose an entry that the leader has counted for
-  a commit (spec/raft.md §2)."""
+  a commit (spec/raft.md §2).
+
+Clients wait at a follower that has forwarded a proposal or a read. `CommitBroadcaster.expect` makes
+the leader send the commit index to that follower without delay. With "early commit", the leader
+also reports how much of its log is on disk, so that the follower can compute that index itself."""
 
 from __future__ import annotations
 
@@ -51,7 +55,9 @@ class Network(Protocol):
     def abort_snapshots(self) -> None:
         """Stop sending databases, because this member is no longer the leader."""
 
-    def active_since(self, number: int) -> float | None: ...
+    def active_since(self, number: int) -> float | None:
+        """Return the monotonic time since which the member with the ID `number` has been connected,
+        or None if it isn't connected."""
 
 
 class RaftInbox:

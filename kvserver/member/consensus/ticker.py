@@ -65,7 +65,10 @@ class Ticker:
         self._runtime.wakeup.request()
 
     def _expire_requests(self, now: float) -> None:
-        """End the proposals and reads that have waited longer than the request timeout."""
+        """End the proposals and reads that have waited longer than the request timeout.
+
+        Proposals that were forwarded to an earlier leader may end sooner: one election timeout
+        after the new leader's first commit."""
         started_before = now - self._runtime.request_timeout_seconds
         new_leader_before = now - self._runtime.election_seconds
         timeout_error = partial(self._timeouts.choose, self._leadership.leader)

@@ -32,7 +32,10 @@ from kvserver.raft.types import ConfState, HardState, Snapshot
 
 def may_keep_entries(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: int) -> bool:
     """Whether the raft entries up to index `last` are small enough to stay in memory. They are due
-    for compaction, but a follower that is receiving a snapshot may need them."""
+    for compaction, but a follower that is receiving a snapshot may need them.
+
+    The entries may be as large as the database or `LOG_HELD_BYTES_MAX`, whichever is larger. They
+    must also fit into a fixed share of `memory_bytes`, the member's available memory."""
     if last < log.first_index:
         return True
     held_bytes = 0
@@ -139,9 +142,10 @@ class LogRetention:
         log = self._node.storage
         kept_entries = self._config.snapshot_catchup_entries
         database_bytes = self._backend.size_in_use_bytes + self._backend.pending_bytes
-        room_bytes = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry
+        guaranteed_bytes = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry
         affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
-        room_bytes = max(room_bytes, min(database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
+        useful_bytes = min(database_bytes, LOG_HELD_BYTES_MAX)
+        room_bytes = max(guaranteed_bytes, min(useful_bytes, affordable_bytes))
         # Find the last entry to discard: go back until the kept entries reach either limit.
         last = index
         while last > max(index - kept_entries, log.offset):

@@ -81,7 +81,7 @@ class AutoDefrag:
             return is_compacted and now >= self._attempted_at + turn_seconds
         # A compaction frees space on all members at once. The members defragment in the order of
         # their IDs, `turn_seconds` apart, so that the copying doesn't slow down the disks of a
-        # whole quorum.
+        # whole quorum. If no defragmentation is needed, `due_at` is infinity.
         members = self._state.membership.members()
         earlier_members = [member for member in members if member.id < self._quota.member_id]
         due_at = self._mostly_free_since + (len(earlier_members) + 1) * turn_seconds

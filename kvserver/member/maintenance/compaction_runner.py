@@ -96,8 +96,10 @@ class CompactionRunner:
         if is_finished:
             self._finish(now)
             return bool(self._compactions)
-        # Start one batch per `--compaction-sleep-interval`. To leave time for other work, the pause
-        # is never shorter than half of the interval, or than the step itself.
+        # Remove at most one batch (`--compaction-batch-limit` records) per
+        # `--compaction-sleep-interval`. For example, a step that removed a tenth of a batch gets a
+        # tenth of that time as its `interval`. To leave time for other work, the pause lasts at
+        # least half of `interval`, and at least as long as the step took.
         took = now - began
         interval = self._pause_seconds * compaction.last_step.batches
         next_at = now + max(interval - took, interval / 2, took)

@@ -93,13 +93,15 @@ class QuotaAlarm:
 
     def _sizes(self) -> Sizes:
         backend = self._storage.backend
+        # The file also needs room for the unflushed changes, and for a retry of a refused write.
         coming_bytes = backend.pending_bytes + self._largest_refused_bytes
         return Sizes(
             backend.size_bytes, backend.size_in_use_bytes, coming_bytes, self._applier.quota_bytes
         )
 
     def remedy(self, *, has_caught_up: bool = False) -> Remedy:
-        """Return what this member should do about its space now; see `choose_remedy`."""
+        """Return what this member should do about its space now; see `choose_remedy`.
+        `has_caught_up` means that the member has just applied a backlog of entries."""
         has_alarm = self._applier.alarms.has_nospace
         return choose_remedy(
             self._sizes(), self._free_bytes_min, has_alarm=has_alarm, has_caught_up=has_caught_up

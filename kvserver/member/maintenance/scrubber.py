@@ -31,7 +31,11 @@ class Scrubber:
             self._steps.wake(self._interval_seconds)
 
     def _step(self) -> bool:
+        """Verify the next rows, and schedule the next step. Always return False, because True would
+        make `Job` continue without a pause."""
         storage = self._storage
+        # Reading from disk would block the event loop. If the rows aren't in memory, threads load
+        # them first, and then this step runs again.
         if storage.read_ahead.is_active and not self._is_next_step_loaded:
             self._is_next_step_loaded = True
             if storage.read_ahead.begin(storage.backend.scrub_upcoming(), self._steps.wake):

@@ -196,8 +196,10 @@ class LockQueue:
         """Delete a participant's key before the client receives an error that makes it retry.
 
         If the deletion fails, the key stays in the queue, and a retry with a new lease would wait
-        behind it. So this method then raises an error that clients don't retry. The exception is an
-        authentication error when the client named the lease, because that retry reuses the key."""
+        behind it. So this method then raises an error that clients don't retry.
+
+        Nothing is raised if the client named the lease and the deletion failed with an
+        authentication error. The client then logs in again, and its retry reuses the key."""
         try:
             await self.client.txn(call, _cleanup_txn(participant))
         except errors.RequestError as error:

@@ -33,6 +33,8 @@ class ReadTimes:
         self.quick_seconds = min(QUICK_SECONDS, warning_seconds)
         """Single-key reads that are faster than this only update a request count and a total time,
         which is cheaper than updating the histograms."""
+        # The histograms of successful Range requests (`True` means success). The first has only the
+        # time spent reading, and the second has the whole time since the request arrived.
         self._ranges = times.range_(True)
         self._range_requests = times.request("Range", True)
 

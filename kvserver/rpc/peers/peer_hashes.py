@@ -31,9 +31,14 @@ HISTORY_HEADER = "x-keydeck-history-id"
 LOG_HEADER = "x-keydeck-log-bytes"
 RECORD_HEADER = "x-keydeck-record"
 SIZE_HEADER = "x-keydeck-database-bytes"
-"""Keydeck adds these headers to a hash response. A damaged member reads them before its repair. In
-a request, `RECORD_HEADER` is a revision key in hex. In the response, it is the CRC of the record
-with that key."""
+"""Keydeck adds these headers to a hash response. A damaged member reads them before its repair.
+
+- `APPLIED_HEADER`: the responding member's applied index.
+- `HISTORY_HEADER`: an ID that distinguishes clusters that were created with the same cluster ID.
+- `LOG_HEADER`: the result of `replay_bytes`.
+- `RECORD_HEADER`: the CRC of one database record. The request chooses the record by sending its
+  revision key, in hex, in the same header.
+- `SIZE_HEADER`: the database's size in use."""
 ENTRY_OVERHEAD_BYTES = 64
 """The approximate number of bytes that the WAL or the database adds to an entry's data."""
 

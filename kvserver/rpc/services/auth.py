@@ -204,6 +204,7 @@ class AuthService:
                 break
         signed = await self._hasher.run(store.tokens.sign, request.name, revision)
         if signed is not None:
+            # The token is a JWT. Appending an encoded protobuf message merges it into `reply`.
             reply += rpc_pb2.AuthenticateResponse(token=signed).SerializeToString()
         return reply
 

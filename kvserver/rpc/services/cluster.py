@@ -50,6 +50,8 @@ class ClusterService:
     # -- the list
 
     def member_list(self, call: AnyCall, body: bytes) -> bytes | None:
+        """Return the encoded member list. If a linearizable request must wait, return None; the
+        response is then sent to `call` later."""
         request = parse(rpc_pb2.MemberListRequest, body)
         if request.linearizable:
             return self._reads.read(call, self._list)
@@ -91,6 +93,7 @@ class ClusterService:
         return self._reply(rpc_pb2.MemberPromoteResponse(members=self._members()))
 
     def _reply(self, response: Message) -> bytes:
+        """Encode `response` with a header that has no revision."""
         return self._header(0) + response.SerializeToString()
 
 

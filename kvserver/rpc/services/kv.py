@@ -117,7 +117,9 @@ class KVService:
             "Txn": self.txn,
             "Compact": self.compact,
         }
-        yield from self._interceptor.methods(PREFIX, unary, request_bytes_max, {"Range"})
+        yield from self._interceptor.methods(
+            PREFIX, unary, request_bytes_max, served_by_learners={"Range"}
+        )
         yield Method(PREFIX + "RangeStream", "stream", self.range_stream, request_bytes_max)
 
     # -- writes
@@ -281,7 +283,8 @@ class KVService:
         response. Waiting reads resume one at a time, so that they don't block the event loop."""
 
         def answer_in_turn() -> bytes | None:
-            if not self._turns.count():
+            is_turn_over = self._turns.count()
+            if not is_turn_over:
                 return answer()
             self._turns.add(lambda: answer_late(call, answer))
             return None
@@ -315,8 +318,9 @@ class KVService:
             return reply_or_join(call, parts)
 
         if call.remote.responses.holds and cursor.has_many_records():
-            # Queue this read instead of running its first step now. If a client sends many large
-            # reads at once, their first steps would delay the other requests on its connection.
+            # The connection has already reserved memory for other responses, so queue this read
+            # instead of running its first step now. If a client sends many large reads at once,
+            # their first steps would delay the other requests on its connection.
             cursor.hold()
             self._sliced_reads.run(cursor, call, answer)
             return None
@@ -357,6 +361,8 @@ class KVService:
 
     async def _sort(self, stream: AnyStream, keys: SortedKeys) -> None:
         """Sort the keys of a RangeStream in steps, so that the event loop isn't blocked."""
+        # A sliced read must answer a unary call, so create a call only to wait for the sort. Its
+        # request and its response (`bytes()`) are empty.
         call = LocalCall(stream.metadata, stream.remote)
         await call.call_handler(lambda call, _: self._sliced_reads.start(keys, call, bytes), b"")
 

@@ -396,7 +396,7 @@ class LeaseService:
             ttl = self._lessor.renew(lease_id, now)
             if ttl:
                 return ttl
-            if ttl is None:
+            if ttl is None:  # the lease has expired, or has a checkpoint
                 await self._wait_until_renewable(lease_id)
             elif self._apply_loop.applied_index < known_index and self._may_be_committed(
                 Kind.LEASE_GRANT, lease_id, self._apply_loop.applied_index

@@ -87,7 +87,9 @@ class MaintenanceService:
             "HashKV": self.hash_kv,
             "MoveLeader": self.move_leader,
         }
-        return self._interceptor.methods(PREFIX, unary, request_bytes_max, {"Status"})
+        return self._interceptor.methods(
+            PREFIX, unary, request_bytes_max, served_by_learners={"Status"}
+        )
 
     def alarm(self, call: AnyCall, body: bytes) -> None:
         """Get, activate or deactivate alarms through the Raft log. Only an admin may change them

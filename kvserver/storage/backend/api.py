@@ -22,7 +22,8 @@ Pair = tuple[bytes, bytes]
 
 Pause = AbstractContextManager[object]
 """A context manager that pauses the event loop while the flush thread makes many small LMDB calls.
-Each call releases the GIL, and a busy event loop would keep the GIL for a millisecond."""
+Each call releases the GIL. Without the pause, the thread would wait a millisecond after each call
+to get the GIL back from a busy event loop."""
 
 NO_PAUSE: Final[Pause] = nullcontext()
 """A `Pause` that does nothing, for tests, tools, startup and shutdown, which have no event loop."""
@@ -113,7 +114,7 @@ class Backend(Protocol):
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         """Return at most `limit` records with first <= key < last, in ascending order. The list
-        ends early once its total size reaches `bytes_max`."""
+        ends early once its total size reaches `bytes_max`; 0 means no size limit."""
 
     def scan_all(self) -> Iterator[list[Pair]]:
         """Yield all MVCC records in ascending order, a list at a time, to rebuild the key index at

@@ -39,8 +39,10 @@ class FlushJob:
         slice_tombstones: int,
         reads_ahead: bool = False,
     ) -> None:
-        """`slice_tombstones` is the number of records to write per pause if the buffer has a large
-        deletion. With `reads_ahead`, records are loaded from disk before the job deletes them."""
+        """During each pause of the event loop, the job writes up to `FLUSH_SLICE_RECORDS` records.
+        If the buffer has the tombstones of a large deletion, the limit is `slice_tombstones`.
+
+        With `reads_ahead`, records are loaded from disk before the job deletes them."""
         self.environment = environment
         self.reads_ahead = reads_ahead
         self.buffer = buffer
@@ -79,7 +81,7 @@ class FlushJob:
                     )
 
     def _seal_records(self, records: list[Pair]) -> list[Pair]:
-        """Number the records and add their checksums."""
+        """Return `records` with a sequence number and a CRC after each value. Update the totals."""
         checksum = CHECKSUMS[KEY]
         number = self.totals.appended
         digest = 0

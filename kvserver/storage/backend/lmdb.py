@@ -136,7 +136,9 @@ class LmdbBackend:
         return record
 
     def _stored_record(self, key: bytes) -> bytes | None:
-        try:  # `reading` is entered only after an error, because it costs more than the lookup
+        # `reading()` converts LMDB's errors and records damage. Entering it costs more than the
+        # lookup, so it is entered only after an error, which is then raised again inside it.
+        try:
             stored = self._stored_get(key)
             return None if stored is None else RECORD_CHECKSUM.value(key, stored)
         except (lmdb.Error, DamagedDatabase):
@@ -151,6 +153,7 @@ class LmdbBackend:
             return self._stored_records(revision_keys)
         records = list(map(active.get, revision_keys))
         if flushing:
+            # This calls `flushing.get(key, record)`, so the records found above are the defaults.
             records = list(map(flushing.get, revision_keys, records))
         unbuffered = [at for at, record in enumerate(records) if record is None]
         if len(unbuffered) == len(records):
@@ -355,6 +358,7 @@ class LmdbBackend:
         self._size_bytes = job.size_bytes
         self._size_in_use_bytes = job.size_in_use_bytes
         old.is_retired = True
+        # If snapshots still read the old file, it is closed when the last snapshot is closed.
         return DefragmentResult(before, job.size_bytes), CloseJob(None if old.snapshots else old)
 
     def adopt(self, path: str) -> Job:

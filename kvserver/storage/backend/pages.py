@@ -100,6 +100,7 @@ def newest_meta(descriptor: int) -> Meta:
     odd = read_meta(descriptor, 1)
     if even is None or odd is None:
         raise DamagedDatabase(f"the file is damaged or isn't a Keydeck database. {RESTORE_HINT}")
+    # LMDB writes transactions with even numbers to page 0, and the others to page 1.
     are_consecutive = abs(even.transaction - odd.transaction) == 1 and not even.transaction % 2
     is_new_file = even.transaction == 0 and odd.transaction == 0
     if not are_consecutive and not is_new_file:
@@ -161,7 +162,7 @@ class Pages:
             # Each value is a count, followed by that many page numbers in descending order.
             words = unpack_from(f"={len(value) // 8}Q", value)
             pages = words[1:]
-            has_valid_length = len(value) % 8 == 0 and words[:1] == (len(pages),)
+            has_valid_length = len(value) % 8 == 0 and len(words) > 0 and words[0] == len(pages)
             is_descending = all(map(lt, pages[1:], pages))
             if not has_valid_length or not is_descending:
                 self._report("the free list is invalid")
@@ -254,6 +255,8 @@ class Pages:
             return 0
         key = page[start:key_end]
         if kind == BRANCH:
+            # In a branch node, these two fields hold the high and low bits of the child's page
+            # number.
             child_page = flags << 32 | size
             nodes.append((key, child_page.to_bytes(PAGE_NUMBER_BYTES, "big")))
         elif flags == LARGE_VALUE:

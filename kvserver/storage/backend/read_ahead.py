@@ -27,8 +27,10 @@ def major_faults() -> int:
 
 
 class ReadAheadJob:
-    """Reads records in any thread to load their pages. The event loop creates and closes the
-    job."""
+    """Reads records to load their pages into memory.
+
+    The event loop creates and closes the job; any thread may call `run`. Until it is closed, the
+    job counts in `Environment.snapshots`, which keeps the database file open."""
 
     def __init__(self, environment: Environment, upcoming: UpcomingRecords) -> None:
         self.upcoming = upcoming

@@ -40,8 +40,13 @@ def stored_rows(
 
 
 class LmdbSnapshot:
-    """A read-only view of the database at one moment, including unflushed changes. The event loop
-    opens and closes the view. The flush thread may read it while the event loop is paused."""
+    """A read-only view of the database at one moment, including unflushed changes.
+
+    `layers` holds the unflushed changes, oldest first. `totals` summarizes the rows that `txn` must
+    contain, and is used to detect damage.
+
+    The event loop opens and closes the view. The flush thread may read the view while the loop
+    pauses to let that thread have the GIL."""
 
     def __init__(
         self,

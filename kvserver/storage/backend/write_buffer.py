@@ -34,12 +34,13 @@ class WriteBuffer:
         self.records: dict[bytes, bytes] = {}
         self.record_bytes = 0
         self.tombstones: list[Sequence[Pair]] = []
-        """The tombstones of large deletions, one sequence per deletion. They are not in
-        `records`."""
+        """The records that mark keys as deleted, as one sequence for each deletion of many keys.
+        These tombstones are not in `records`."""
         self.removed: dict[bytes, None] = {}
         """The revision keys of compacted records that the flush must delete from LMDB."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
-        """The changed rows of each small table. A value of None marks a deleted row."""
+        """The changed rows of every table except the table of records, for example of the leases.
+        A value of None marks a deleted row."""
         self._sorted_keys: list[bytes] = []
 
     @property

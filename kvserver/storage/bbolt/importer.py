@@ -137,6 +137,8 @@ class Importer:
 
     def _import_rows(self, table: str, rows: Iterable[Pair]) -> None:
         for key, value in rows:
+            # The backend shortens a key that is too long for LMDB. That works only if the value
+            # contains the full key, as the record of a user or role does.
             if full_name(stored_key(key), value) != key:
                 raise ImageError(f"{table} holds a key of {len(key)} bytes, which is too long")
             _check_row(table, key, value)

@@ -53,6 +53,7 @@ class PageMap:
     """Tracks which pages of a bbolt file were read, to detect a page that is used twice (F15)."""
 
     def __init__(self, high_water: int) -> None:
+        """`high_water` is the number of pages in the database."""
         self._used = bytearray(high_water)
 
     def mark(self, number: int, page_count: int) -> None:
@@ -106,6 +107,8 @@ class Image:
             metas.append(decode_meta(self._read(0, min(META_END, size_bytes))))
         except ImageError as error:
             first_error = error
+        # The offset of the second meta page is the page size. If the first meta page is damaged,
+        # that size is unknown, so try all valid sizes.
         sizes = [metas[0].page_bytes] if metas else _page_sizes()
         for page_bytes in sizes:
             if page_bytes + META_END > size_bytes:
@@ -134,8 +137,8 @@ class Image:
         return data
 
     def page(self, number: int) -> tuple[bytes, int, int, int]:
-        """Read a page and check its header. Return (bytes including overflow pages, flags, count,
-        number of pages)."""
+        """Read a page and check its header. Return (bytes including overflow pages, flags, number
+        of elements, number of pages)."""
         high_water = self.meta.high_water
         if not FIRST_TREE_PAGE <= number < high_water:
             raise ImageError(f"corrupt image, page {number}: there is no such page")

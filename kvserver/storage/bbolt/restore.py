@@ -92,8 +92,8 @@ def restore(
     segment_bytes: int = WAL_SEGMENT_BYTES,
     on_progress: OnProgress = lambda done, total: None,
 ) -> None:
-    """Restore a snapshot into the data directory `target`. If `bump` is given, it chooses a higher
-    revision for the restored cluster.
+    """Restore a snapshot into the data directory `target`. With `bump`, the restored cluster starts
+    at a higher revision than the snapshot has (see bump.py).
 
     Raises `RestoreRefused` if the target is in use, `ImageError` for an invalid snapshot, and
     `OSError` for a disk error. The target is then unchanged."""
@@ -123,10 +123,10 @@ def restore(
 def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
     """Raise `RestoreRefused` with etcd's message if the target is in use. An empty directory is
     allowed, because it may be the mount point of a volume."""
-    has_link = os.path.islink(os.path.join(target.root, STAGING_NAME))
+    is_staging_symlink = os.path.islink(os.path.join(target.root, STAGING_NAME))
     has_separate_wal = _has_separate_wal_directory(target)
     wal_name = os.path.relpath(target.wal, target.root) if has_separate_wal else ""
-    if has_link or not _is_missing_or_empty(fs, target.root, STAGING_NAME, wal_name):
+    if is_staging_symlink or not _is_missing_or_empty(fs, target.root, STAGING_NAME, wal_name):
         raise RestoreRefused(f'data-dir "{target.root}" not empty or could not be read')
     if has_separate_wal:
         _refuse_used_wal(fs, target)
@@ -169,7 +169,7 @@ def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
             f'another restore into "{target.root}" is running: wait for it to finish'
         )
     try:
-        # Close the lock file first, because NFS can't delete a directory that has an open file.
+        # NFS can't delete a directory with an open file, so close the lock before removing `root`.
         with closing_handle(fs, handle):
             refuse_used_target(fs, target)  # check again: another restore may have just finished
             yield root

@@ -86,9 +86,11 @@ class ImageBuilder:
 
     @property
     def waiting_bytes(self) -> int:
+        """The size of the pages that the next `take` returns."""
         return self._writer.waiting_bytes
 
     def take(self) -> bytes:
+        """Return the pages that were finished since the last call."""
         return self._writer.take()
 
     def close(self) -> None:

@@ -50,6 +50,7 @@ def _status(image: Contents, keys: KeyTable[int]) -> Status:
                 last_key, _ = pairs[-1]
                 revision = _revision(last_key)
                 for revision_key, record in pairs:
+                    # `keys` is used as a set: None removes the key, and 1 is a dummy value.
                     keys.set(_key(revision_key, record), None if is_tombstone(revision_key) else 1)
             if name == META.encode():
                 version = dict(pairs).get(STORAGE_VERSION, version)

@@ -122,6 +122,7 @@ class BranchLevel:
         self.has_written = True
         count = len(self.pending)
         head = []
+        # `position` is the distance in bytes from an element to its key.
         position = ELEMENT_BYTES * count
         for key, number in self.pending:
             head.append(BRANCH_ELEMENT.pack(position, len(key), number))
@@ -196,6 +197,7 @@ class TreeWriter:
         leaf = self._leaf
         flags = self._flags
         numbers: list[int] = []
+        # `position` is the distance in bytes from an element to its key.
         position = ELEMENT_BYTES * len(leaf)
         for key, value in leaf:
             key_bytes = len(key)

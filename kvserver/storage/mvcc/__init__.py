@@ -19,9 +19,11 @@ The parts of the store, which don't import it:
     validation.py        checks of requests that don't depend on the state
     range_query.py, revision.py, event.py    value types
 
-A Put: `Store.put` -> `Index.put` (its revision and generation) -> `encode_kv` -> `Backend.append`
--> an Event. A Range: `RangeQuery` -> positions in the ordered live keys -> their revisions ->
-`Backend.get_many` -> a response joined from stored records.
+For a Put, `Store.put` records the key's new revision with `Index.put`, encodes the record with
+`encode_kv`, and stores it with `Backend.append`. It also creates an event for the watchers.
+
+A Range is parsed into a `RangeQuery`. The index finds the revision keys of the keys in the range,
+and `Backend.get_many` reads their records. The response is joined from these stored bytes.
 
 Invariants
 - An applied request creates one revision or none (spec/kv.md M3). It fails before its first change

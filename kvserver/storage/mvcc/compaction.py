@@ -7,7 +7,8 @@ Jobs run in the order of their compactions. Each job:
 1. Waits for the running reads below its revision. A long Range runs in steps, and would otherwise
    miss the keys whose records were removed between two steps.
 2. Removes the superseded revisions from the key index.
-3. Removes their records from the backend, and meanwhile computes the checksum for HashKV (X5).
+3. Removes their records from the backend, and meanwhile computes the checksum for HashKV
+   (spec/kv.md X5).
 4. Records the compaction as finished.
 
 If the process is killed before step 4, the next start repeats the job. A key's oldest records are
@@ -53,8 +54,10 @@ class _RevisionSet:
         self._shards: list[set[RevisionKey]] = [set() for _ in range(256)]
 
     def shard(self, revision: RevisionKey) -> set[RevisionKey]:
-        """Return the shard that holds `revision`. The shards fill unevenly on purpose, so that they
-        aren't all resized at the same moment."""
+        """Return the shard that holds `revision`.
+
+        If all shards grew at the same rate, they would all be resized at the same moment. So up to
+        256 consecutive revisions go to the same shard."""
         return self._shards[revision[_MAIN_SHARD_BYTE] ^ revision[_SUB_SHARD_BYTE]]
 
     def excluding(self, pairs: list[Pair]) -> list[Pair]:

@@ -63,7 +63,9 @@ class Comparer:
 
     def _evaluate_range(self, compare: rpc_pb2.Compare) -> Iterator[int]:
         """Set `holds` to whether `compare` is true for every key in its range. A missing key has 0
-        as its version, revisions and lease, and every comparison of its value is false (C3, C4)."""
+        as its version, revisions and lease, and every comparison of its value is false (C3, C4).
+
+        Yield the estimated microseconds of each piece of work."""
         request = rpc_pb2.RangeRequest(key=compare.key, range_end=compare.range_end)
         query = RangeQuery(request, self._revision)
         is_empty = True
@@ -83,6 +85,8 @@ class Comparer:
                     cost = 2 * cost_of(records)
                     records.clear()
                     yield cost
+            # Reading the index counts as one microsecond per key. Every page but the last counts
+            # as a full page.
             if key is None:
                 yield KEY_COMPARE_MICROSECONDS + len(page)
             else:

@@ -52,7 +52,7 @@ class Index:
         self.dead = KeyTree(limits.leaf_keys_max)
         self.deletions: list[LongDelete] = []
         """The large deletions whose keys haven't all been removed from the index yet, oldest first.
-        No key is waiting in more than one deletion."""
+        No key is pending in more than one deletion."""
         self.changes: list[tuple[int, bytes, int]] = []
         """The recent key creations as (revision, key, 1) and deletions as (revision, key, -1)."""
         self._recent_long_deletes: list[tuple[int, list[bytes]]] = []
@@ -149,6 +149,7 @@ class Index:
         The search starts at `key`, and examines up to `limit` existing and `limit` deleted keys."""
         stop = self._batch_end(key, None, limit)
         candidates = []
+        # A compaction leaves an existing key at least one revision. A deleted key may lose all.
         for tree, revisions_min in ((self.live, 1), (self.dead, 0)):
             histories = tree.histories(key, stop)
             if any(histories):

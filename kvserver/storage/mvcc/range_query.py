@@ -15,7 +15,8 @@ _KEY: Final = rpc_pb2.RangeRequest.KEY
 
 
 def interval_end(key: bytes, range_end: bytes) -> bytes | None:
-    """Return the exclusive end of a request's interval, or None if it is unbounded (K1, K2)."""
+    """Return the exclusive end of a request's interval, or None if it is unbounded
+    (spec/kv.md K1, K2)."""
     if not range_end:
         return key + b"\0"
     return None if range_end == b"\0" else range_end
@@ -65,8 +66,8 @@ class RangeQuery:
         self.descends = request.sort_order == _DESCEND
         self.filters = Filters(request) if has_filters(request) else None
         # If the request has a sort target, but no sort order and no filters, etcd takes the first
-        # limit + 1 keys, and sorts only those. Do the same, to return the same keys (R10). The
-        # extra key shows whether the response must set `more`.
+        # limit + 1 keys, and sorts only those. Do the same, to return the same keys (spec/kv.md
+        # R10). The extra key shows whether the response must set `more`.
         is_in_key_order = self.target == _KEY and not self.descends
         limits_before_sort = self.filters is None and (
             request.sort_order == _NONE or is_in_key_order

@@ -192,6 +192,7 @@ def _collect(
     keys_needed = index.live.count(key, end)
     answer.count = keys_needed
     if query.wants_last and keys_needed > query.limit + 1:
+        # Skip to the last `limit + 1` keys. The extra key makes `select` set `answer.more`.
         key = index.live.skip(key, end, keys_needed - query.limit - 1) or key
         keys_needed = query.limit + 1
     elif query.keys_needed is not None:
@@ -238,8 +239,13 @@ def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
 
 
 def count(store: Store, query: RangeQuery, answer: PartialResponse) -> Iterator[int]:
-    """Set `answer.count` to the number of keys in the query's range (R4). The keys are only scanned
-    if the key index doesn't remember all changes since the query's revision."""
+    """Set `answer.count` to the number of keys in the query's range (R4).
+
+    The key index can usually count without a scan. The keys are scanned if the store has changed
+    since the state that the query reads, and one of these is true:
+
+    - The index no longer remembers all key creations and deletions since then.
+    - The query follows a write in the same transaction (`query.sub`)."""
     index = store.index
     if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)

@@ -60,7 +60,9 @@ class RangeStream:
     def __init__(
         self, store: Store, request: rpc_pb2.RangeRequest, header: Callable[[int], bytes]
     ) -> None:
-        """Raises `RequestError` for an invalid request, or a revision that can't be read."""
+        """`header(revision)` returns the encoded response header.
+
+        Raises `RequestError` for an invalid request, or a revision that can't be read."""
         check_range_stream(request)
         self._store = store
         self._query = RangeQuery(request, store.readable_revision(request.revision))
@@ -71,7 +73,7 @@ class RangeStream:
     def chunks(self, bytes_max: Callable[[], int]) -> Iterator[bytes | list[RevisionKey]]:
         """Run the stream. Each yielded value is one of these:
 
-        - An encoded response. Its records, without the last one, have at most `bytes_max()` bytes.
+        - An encoded response. Its records exceed `bytes_max()` bytes by at most one record.
         - b"": the caller should let other requests run.
         - A list of revision keys: the caller should preload these records from disk.
 

@@ -2,7 +2,7 @@
 
 The store is used only on the event loop. A write only changes memory; the flush thread saves the
 changes later. A write either succeeds, or raises a `RequestError` before it changes anything
-(spec/kv.md §4 step 9).
+(spec/kv.md §4 step 9). Labels such as (Z5) name rules in that document.
 
 Each change of a key has a revision (`main`, `sub`): `main` is the revision that clients see, and
 `sub` numbers the changes within it. A *large deletion* (`LongDelete`) deletes so many keys that

@@ -20,9 +20,9 @@ STORE_PASSES_MAX: Final = 4
 """Together, the ranges of a transaction's compares and deletes may cover at most
 `STORE_PASSES_MAX * (keys in the store) + REPEATED_KEYS_MAX` keys."""
 RANGE_DELETES_FACTOR: Final = 8
-"""A transaction may have this many range deletes, multiplied by `--max-txn-ops`."""
+"""A transaction may have at most `RANGE_DELETES_FACTOR * --max-txn-ops` range deletes."""
 COPIES_FACTOR: Final = 2
-"""A transaction may have this many puts with `ignore_value`, multiplied by `--max-txn-ops`. Each
+"""A transaction may have at most `COPIES_FACTOR * --max-txn-ops` puts with `ignore_value`. Each
 such put *copies* the key's current value. A limit on their size isn't enough, because the values
 can grow before the transaction is applied."""
 

@@ -49,6 +49,7 @@ class TxnResponse(Cursor):
 
     def response(self, header: bytes) -> list[bytes]:
         """Return the encoded response after `header`, in parts if it is large."""
+        # `reply_or_join` expects the records in the middle parts, so the last part is empty.
         parts = [header + self.answer.parts[0], *self.answer.parts[1:], b""]
         return parts if sum(map(len, parts)) >= LARGE_BYTES else [b"".join(parts)]
 
@@ -93,7 +94,8 @@ def _respond(
     for position, (kind, request) in enumerate(path):
         if kind == TXN:
             open_txns.append((len(parts), size))
-            parts.append(TXN_SUCCEEDED if request else b"")
+            has_succeeded = request  # for TXN, the path holds the result of the compares
+            parts.append(TXN_SUCCEEDED if has_succeeded else b"")
             size += len(parts[-1])
             continue
         if kind == END:
@@ -112,9 +114,11 @@ def _respond(
         if read is not None:
             if read.revision > 0:
                 query = RangeQuery(read, read.revision)
-            elif earlier_changes and earlier_changes == changes[-1]:  # after the last change
+            elif earlier_changes and earlier_changes == changes[-1]:
+                # All changes precede this operation, so read at the revision that they created.
                 query = RangeQuery(read, before + 1)
             else:
+                # Read the revision `before`, plus the changes of the earlier operations.
                 query = RangeQuery(read, before, earlier_changes)
             yield READ_OVERHEAD_MICROSECONDS
             yield from slices(store, query, answer)

@@ -117,7 +117,10 @@ class _TxnValidator:
 
     def validate(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
         """Validate a Txn that may have `budget` compares, and `budget` operations in each branch.
-        Its nested Txns get the rest of the budget. Raises `RequestError`."""
+        Raises `RequestError`.
+
+        Each nested Txn gets `budget` minus the longest of these three lists. For example, with a
+        budget of 128, a Txn with 2 compares and branches of 10 and 5 operations leaves 118."""
         compares = request.compare
         success = request.success
         failure = request.failure

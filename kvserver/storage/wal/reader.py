@@ -174,6 +174,7 @@ class LogReader:
             reason = f"wal: synced records are missing after position {self.offset} of {path!r}"
             raise WalDamaged(f"{reason}. {RESTORE_ADVICE}")
         contents = self.finish()
+        # The log is long enough, but it must also have reached the term of the last sync.
         if synced and synced.offset and contents.hard_state.term < synced.term:
             raise WalDamaged(f"wal: {directory!r} holds an old copy of the log. {RESTORE_ADVICE}")
         return contents

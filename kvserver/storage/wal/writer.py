@@ -42,8 +42,8 @@ class SegmentWriter:
         segment_bytes: int,
         log: Logger,
     ) -> None:
-        """`locked` lists the open, locked WAL segments, oldest first. New records go into the last
-        one."""
+        """`locked` has the name and file handle of each open, locked WAL segment, oldest first. New
+        records go into the last segment."""
         self._fs = fs
         self._directory = directory
         self._segments = locked
@@ -58,7 +58,10 @@ class SegmentWriter:
         self._end_file: EndFile | None = None
 
     def record_end_in(self, end_file: EndFile, end: tuple[int, int, HardState]) -> None:
-        """Record the WAL's current `end` in `end_file`, and from now on the end of every sync."""
+        """Record the WAL's current `end` in `end_file`, and update that file after every sync.
+
+        `end` is (the last segment's sequence number, the offset in that segment, raft's hard
+        state). Raises `OSError` if the disk fails."""
         # Sync first, because a killed process may have left records that aren't on disk yet.
         self._fs.sync(self._handle)
         end_file.record(*end)

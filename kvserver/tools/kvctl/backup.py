@@ -169,8 +169,8 @@ def restore_report(moment: Moment, restored: Restored) -> list[str]:
 
 
 def _age_text(seconds: float) -> str:
-    """Describe an age, such as `3 h ago`. A larger unit is used only from 2 on: 90 minutes are `90
-    min`, but 120 minutes are `2 h`."""
+    """Describe an age, such as `3 h ago`, in the largest unit that gives a number of at least 2. So
+    90 minutes are `90 min`, but 120 minutes are `2 h`."""
     direction = "ago" if seconds > -2 else "in the future"
     distance = abs(seconds)
     for unit_seconds, unit in ((86400, "days"), (3600, "h"), (60, "min")):

@@ -63,7 +63,7 @@ def _print_changes(
     no limit. `is_all` is the `--all` flag."""
     connection = Connection(settings)
     members = connect_to_all_members(settings)
-    start = 1 if is_all else 0
+    start = 1 if is_all else 0  # with 0, `PastChanges` decides how far back to read
     if since:
         start = first_revision_since(members, since)
     # Read one extra event to find out whether there are older changes.

@@ -281,6 +281,7 @@ def undelete(
         )
     if prefix and unsearched_note:
         click.echo(f"Warning: {unsearched_note}", err=True)
+    # The 0 is the current mod revision of a deleted key.
     old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in restorable)
     changes = restoring_changes(connection, old, leased)
     if not changes:

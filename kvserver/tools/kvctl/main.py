@@ -88,6 +88,7 @@ class LazyCommands(UserDict[str, Any]):
 class RootGroup(CtlGroup):
     """The top-level command, whose help lists the commands in sections."""
 
+    # The commands that etcdctl doesn't have.
     additions = frozenset(
         {*SECTIONS["More for keys"]}
         | {"doctor", "top", "clients", "locks", "kubernetes", "guide", "backup"}

@@ -85,6 +85,8 @@ def make_mirror(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one"
         )
     settings.command_timeout = SECONDS_MAX
+    # The destination's settings start as a copy of the source's. `destination` holds the --dest-*
+    # connection flags: --dest-user replaces --user, and so on.
     target = copy(settings)
     for name, value in destination.items():
         setattr(target, name.removeprefix("dest_"), value)
@@ -92,6 +94,7 @@ def make_mirror(
     target.user = user or ""
     target.password = password or ""
     target.endpoints = arguments
+    # Reset the other settings that apply only to the source. `given` names the flags that were set.
     target.given = set()
     target.auth_jwt_token = target.discovery_srv = ""
     target.insecure_skip_tls_verify = False

@@ -84,6 +84,7 @@ class PastChanges:
 
     def _replayed_events(self, limit: int, *, deletions_only: bool) -> Iterator[kv_pb2.Event]:
         def collect(start: int, events: Iterator[kv_pb2.Event]) -> tuple[int, list[kv_pb2.Event]]:
+            """Return `start` unchanged, and the last `limit` wanted events, newest first."""
             wanted = (event for event in events if event.type == event.DELETE or not deletions_only)
             return start, list(reversed(deque(wanted, maxlen=limit or None)))
 
@@ -109,10 +110,12 @@ class PastChanges:
             seconds=REPLAY_SECONDS,
             has_prev=has_prev,
         )
-        self._show_progress(self._newest - until)
+        newer_revisions = self._newest - until  # earlier replays have read these
+        self._show_progress(newer_revisions)
         for batch in replay.batches():
             yield from batch
-            self._show_progress(self._newest - until + min(replay.last_revision, until) - start)
+            replayed_revisions = min(replay.last_revision, until) - start
+            self._show_progress(newer_revisions + replayed_revisions)
         if not replay.is_complete or replay.compact_revision:
             raise CommandFailed(
                 "reading the history timed out or was interrupted by a compaction; try again"

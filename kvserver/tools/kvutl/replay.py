@@ -70,7 +70,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
         entry_terms = [entry.term for entry in committed]
         snapshot_terms = [snapshot.term for snapshot in read.snapshots]
         last_term = max([term, *entry_terms, *snapshot_terms])
-        # `lost_term` is set if a repair has emptied the log.
+        # `lost_term` is the term in which a repair emptied the log, or 0. Until the member has a
+        # committed entry or a snapshot of a later term, it may still lack the discarded entries.
         if end is not None and end.lost_term and last_term <= end.lost_term:
             problem = "the member hasn't finished its repair"
     except (WalDamaged, FileNotFoundError) as error:

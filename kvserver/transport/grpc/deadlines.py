@@ -29,12 +29,15 @@ client's own timeout fires first."""
 
 
 def expiry_seconds(method: Method, timeout_seconds: float) -> float:
-    """Return the seconds until a call with this timeout expires."""
+    """Return the seconds until a call with this timeout expires. A write RPC, which is a method
+    with a `write_timeout_text`, gets `WRITE_GRACE_SECONDS` more."""
     return timeout_seconds + WRITE_GRACE_SECONDS if method.write_timeout_text else timeout_seconds
 
 
 def expiry_status(method: Method) -> tuple[int, str]:
-    """Return the gRPC status code and message for a call whose deadline has passed."""
+    """Return the gRPC status code and message for a call whose deadline has passed.
+
+    A write gets UNAVAILABLE, because clients would repeat it after DEADLINE_EXCEEDED."""
     if method.write_timeout_text:
         return UNAVAILABLE, method.write_timeout_text
     return DEADLINE_EXCEEDED, "context deadline exceeded"

@@ -7,8 +7,11 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 Handler = Callable[..., Any]
-"""A method's handler. Unary: `(call, body) -> bytes | None`, or a coroutine function that returns
-bytes. Streaming: a coroutine function that takes the stream."""
+"""A method's handler.
+
+- A unary handler takes `(call, body)` and returns the encoded response. It may be a coroutine
+  function. A plain function may instead return None, and call `call.reply` or `call.fail` later.
+- A streaming handler is a coroutine function that takes the stream."""
 
 
 class MethodCounters:

@@ -71,7 +71,9 @@ class Http1Connection(asyncio.Protocol):
         self._is_streaming = False
         self._stream: BodyStream | None = None
         self._handshake: HttpRequest | None = None
+        """The request that asks to switch this connection to WebSocket."""
         self._wants_upgrade = False
+        """Whether the current request asks for an upgrade that will be declined."""
         self._is_body_admitted = False
         """Whether memory is reserved for the large body that is arriving."""
         self._head_bytes = 0
@@ -117,9 +119,8 @@ class Http1Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._refused:
             self._socket.count_received(len(data))
-            # If the memory budget is about to measure all connections, pause a large body until
-            # then. Otherwise one iteration of the event loop could read megabytes from every
-            # socket.
+            # One iteration of the event loop could read megabytes from every socket. So when the
+            # memory budget is due to measure all connections, a large body waits for the result.
             must_wait = self._is_body_admitted and self.context.memory.is_measurement_due
             self._input.feed(data, must_wait)
 
@@ -152,6 +153,7 @@ class Http1Connection(asyncio.Protocol):
             account.hold(self, size)
             self._is_body_admitted = True
         else:
+            # The handler hasn't checked the token yet, so find out now whether a user is waiting.
             self.context.identify(self.remote, self._headers.get("authorization", ""))
             account.wait(self, size, self._body_admitted)
         return self._is_body_admitted
@@ -262,7 +264,8 @@ class Http1Connection(asyncio.Protocol):
         if self._refused:
             return
         self._headers = {name: ", ".join(values) for name, values in self._fields.items()}
-        if self.context.websocket_refusal is not None and not self.open_streams:
+        serves_websockets = self.context.websocket_refusal is not None
+        if serves_websockets and not self.open_streams:
             request = self._request(b"", None)
             if _is_websocket_handshake(request):
                 self._handshake = request

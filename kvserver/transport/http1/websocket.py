@@ -54,7 +54,8 @@ HEADERS_FOR_HANDLER = ("host", "origin", "referer", "sec-fetch-site")
 
 def as_post(request: HttpRequest) -> HttpRequest:
     """Convert a WebSocket handshake to an equivalent POST request without a body. The auth token is
-    taken from the second subprotocol or from a cookie (spec/wire-api.md §4.3)."""
+    taken from the header `Sec-WebSocket-Protocol: Bearer, <token>`, or else from the cookie `token`
+    (spec/wire-api.md §4.3)."""
     headers = {
         name: request.headers[name] for name in HEADERS_FOR_HANDLER if name in request.headers
     }
@@ -225,7 +226,8 @@ class WebSocketConnection(asyncio.Protocol):
         """Count a WebSocket frame without content, such as a ping. Return whether the client has
         exceeded the rate limit for such frames."""
         frames = self._control_frames
-        return frames.add() and frames.exceeded(self._context.loop.time(), bytes_sent=0, calls=0)
+        is_over_burst = frames.add()
+        return is_over_burst and frames.exceeded(self._context.loop.time(), bytes_sent=0, calls=0)
 
     def _on_body_read(self, size: int) -> None:
         if self._body.held_bytes <= self._context.limits.stream_window_bytes // 2:
@@ -240,6 +242,7 @@ class WebSocketConnection(asyncio.Protocol):
         reason = ""
         try:
             request = await self._build_request()
+            # Wait if connections have used up their time in this event loop iteration.
             await HandlerTurns(self._context.loop, self._context.turns).begin(request.body)
             await self._send(await handler(request))
             await self._writable.wait()

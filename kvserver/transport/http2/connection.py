@@ -132,7 +132,7 @@ class Http2Connection(asyncio.Protocol):
                 self.fault(PROTOCOL_ERROR, "the first frame must be SETTINGS")
                 return
             self._has_settings = True
-        if self._turns.count():
+        if self._turns.count():  # true if the time for this loop iteration is used up
             self._buffer = data
             self._await_turn()
         else:
@@ -184,7 +184,8 @@ class Http2Connection(asyncio.Protocol):
             writer.transport.resume_reading()
 
     def _parse(self, data: bytes, position: int) -> None:
-        # The output is flushed at the end of this call, which saves an iteration of the loop.
+        # Set `is_flush_due`, so that the writer doesn't schedule a flush for later. This method
+        # flushes the output at its end instead, which saves an iteration of the loop.
         writer = self.writer
         flush_was_due = writer.is_flush_due
         writer.is_flush_due = True
@@ -370,6 +371,7 @@ class Http2Connection(asyncio.Protocol):
             _, stream = streams.popitem()
             self.writer.discard_queue(stream)
             stream.closed()
+        # Deduct the estimated cost of the cancellations from the time for this loop iteration.
         self._turns.charge(TASK_SECONDS * (1 + count // 16))
         if streams:
             self._turns.add(self._cancel_streams)

@@ -55,6 +55,7 @@ class GrpcCall(Http2Stream):
         return body
 
     def drained(self) -> None:
+        """Send the trailers if they were waiting for the output queue to become empty."""
         if self.trailers is not None:
             self.table.finish(self, self.trailers)
 
@@ -82,6 +83,7 @@ class GrpcCall(Http2Stream):
         self._cancel_with(code, message)
 
     def closed(self) -> None:
+        """Cancel the call, because its stream was reset or its connection has ended."""
         self.cancelled = True
         if self.done:
             return
@@ -128,6 +130,7 @@ class GrpcCall(Http2Stream):
         self.method.counters.ended(code)
 
     def _run(self, *request: bytes) -> None:
+        """Start the method's handler in a task."""
         self.context.turns.charge_task()
         task = self.context.loop.create_task(self.method.handler(self, *request))
         if not task.done():

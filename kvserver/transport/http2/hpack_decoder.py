@@ -122,10 +122,9 @@ class HeaderDecoder:
         self._sizes: list[int] = []
         """The size of each table entry in `_entries`; a separate list is faster to scan."""
         self._first_stored = _FIRST_DYNAMIC
-        """The sequence number of the oldest stored HPACK table entry. Entries are numbered as they
-        are added."""
+        """The permanent number of the table entry `_entries[0]`."""
         self._first_live = _FIRST_DYNAMIC
-        """The sequence number of the oldest HPACK table entry that hasn't been evicted."""
+        """The permanent number of the oldest HPACK table entry that hasn't been evicted."""
         self._bytes = 0
         self._bytes_max = TABLE_BYTES
         self._blocks: dict[bytes, Decoded] = {}
@@ -199,6 +198,7 @@ class HeaderDecoder:
         size = len(block)
         append = numbers.append
         # An index into the dynamic table refers to the entry with the number `base - index`.
+        # The loop converts `index` to that number in place. A static index equals its number.
         base = self._first_stored + len(self._entries) + _STATIC_LENGTH
         oldest = self._first_live
         while position < size:

@@ -65,6 +65,8 @@ class HttpExchange(Http2Stream):
         if len(self._body) > limits.http_body_bytes_max:
             self._send_whole(text_response(413, "Request Entity Too Large"))
             return
+        # A large body needs a reservation in the memory budget. Until it has one, the client may
+        # only fill the stream's initial flow-control window.
         if self._is_waiting_for_memory:
             if len(self._body) > frames.WINDOW_BYTES_DEFAULT:
                 self.table.reset(self, FLOW_CONTROL_ERROR)

@@ -3,7 +3,7 @@
 The limit follows gRPC's rules (spec/wire-api.md §3.3):
 
 - A ping that comes too soon after the previous ping is a *strike*. The minimum interval is
-  configurable; while no stream is open, it is two hours by default.
+  configurable. While no stream is open, it is two hours instead, unless `without_stream` is set.
 - The third strike ends the connection.
 - The strikes are reset when the server sends HEADERS or DATA, because clients ping after a response
   to measure the bandwidth."""
@@ -18,6 +18,7 @@ STRIKES_MAX: Final = 2
 IDLE_PING_SECONDS_MIN: Final = 7200.0
 PING_PAYLOAD: Final = b"keydeck\x00"
 DRAIN_PAYLOAD: Final = b"drain\x00\x00\x00"
+"""The payload of the ping that the server sends when it begins a graceful shutdown."""
 
 
 class PingPolicy:

@@ -2,6 +2,9 @@
 
 A request's headers, its *head*, are validated before its handler runs.
 
+A client could flood the server with useless frames, such as empty DATA frames. Such frames
+therefore count against the same limit as PINGs (`count_control_frame`).
+
 Every byte of DATA reduces the connection's flow-control window. The reader restores the window with
 a WINDOW_UPDATE when half of it is used, or sooner if the data arrives slowly. Used only on the
 event loop."""
@@ -94,6 +97,8 @@ class RequestReader:
             table.count_control_frame()
             table.reject(stream_id, REFUSED_STREAM, ended)  # the client may repeat the request
             return
+        # A negative timeout means that the header grpc-timeout is invalid. Such a gRPC call is
+        # refused: its head is replaced by a head that holds the error response.
         if timeout is not None and timeout < 0 and head.method is not None:
             head = MALFORMED_TIMEOUT
         method = head.method

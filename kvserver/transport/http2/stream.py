@@ -23,7 +23,8 @@ class Http2Stream:
     is_streaming = False
     """Whether the output is a stream of messages, not one response."""
     has_large_response = False
-    """Whether the output is one large response. It must not change while output is queued."""
+    """Whether the output is one large response. Such streams wait in a separate queue to send, so
+    don't change this flag while the stream has queued output."""
     queued_bytes = 0
     unacknowledged_bytes = 0
     """The number of received request bytes for which the server hasn't sent a WINDOW_UPDATE yet."""

@@ -50,6 +50,8 @@ class StreamTable:
         """The streams that the server has ended while the client may still send frames on them."""
         self.last_stream_id = 0
         self.is_draining = False
+        """Whether a graceful shutdown has begun. New streams are accepted until
+        `stop_accepting`."""
         self.is_accepting = True
         self.initial_window = min(frames.WINDOW_BYTES_DEFAULT, limits.stream_window_bytes)
         """How much the client may send on a new stream. It is small, because clients send on all
@@ -110,7 +112,10 @@ class StreamTable:
         self.writer.emit(frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, size)]))
 
     def widen_window(self, stream: Http2Stream) -> None:
-        """Let the first WINDOW_UPDATE of a new stream raise its window to `stream_window_bytes`."""
+        """Prepare to raise a new stream's window from `initial_window` to `stream_window_bytes`.
+
+        The difference is counted as consumed data, so the stream's first WINDOW_UPDATE includes
+        it."""
         stream.unacknowledged_bytes = self.limits.stream_window_bytes - self.initial_window
 
     def consumed(self, stream: Http2Stream, size: int) -> None:
@@ -181,7 +186,8 @@ class StreamTable:
     def count_control_frame(self, cost: int = 1) -> None:
         """Count a frame without request data, such as PING, against the limit on such frames.
         Raises `ConnectionFault` if the limit is exceeded."""
-        # Each open call may need a WINDOW_UPDATE and a RST_STREAM, also if all are cancelled.
+        # Allow two more frames, a WINDOW_UPDATE and a RST_STREAM, for each open call. Use the
+        # highest number of open calls so far, so that cancelling calls doesn't lower the limit.
         self._most_open_calls = max(self._most_open_calls, len(self.streams))
         must_check = self._limiter.add(cost)
         if not must_check:

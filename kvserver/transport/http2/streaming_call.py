@@ -54,6 +54,7 @@ class StreamingCall(GrpcCall):
     _used_window_bytes = 0
     """Received bytes that haven't been given back to the client's flow-control window yet."""
     _held_bytes = 0
+    """The size of the received messages that the handler hasn't read, complete or not."""
     _handled_bytes = 0
     """The size of the messages that the handler has read last, and probably still refers to."""
     _is_queue_full = False
@@ -170,6 +171,7 @@ class StreamingCall(GrpcCall):
             self._wake()
 
     def request_bytes(self) -> int:
+        """Estimate the memory of the unread messages, and of those that the handler read last."""
         return (
             self._held_bytes
             + len(self._messages) * PIECE_OVERHEAD_BYTES

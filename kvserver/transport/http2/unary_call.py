@@ -151,6 +151,7 @@ class UnaryCall(GrpcCall):
         else:
             account = self.remote.requests
             self._uses_memory_budget = self._uses_memory_budget or len(body) > SMALL_BYTES
+            # If the call has waited for memory, the account already holds that memory for it.
             if self in account.holds or account.has_room(len(body)):
                 if self._uses_memory_budget:
                     self.table.end_reservation(self)
