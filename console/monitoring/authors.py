@@ -58,7 +58,7 @@ class Change:
         return "between" if self.until else "after"
 
     @property
-    def is_close(self) -> bool:
+    def is_precise(self) -> bool:
         return self.precision in {"exact", "about"}
 
     @property

@@ -23,7 +23,7 @@ import requests
 TIMEOUT_SECONDS = 15.0
 ADDRESS_CHARS_MAX = 2000
 HTTP_SCHEMES = ("http", "https")
-ANY_HOST_SCHEMES = (*HTTP_SCHEMES, "json", "jsons", "form", "forms", "xml", "xmls")
+SCHEMES_WITH_HOST = (*HTTP_SCHEMES, "json", "jsons", "form", "forms", "xml", "xmls")
 """The URL schemes whose addresses contain a host name, which must be resolved and checked. Most
 other schemes have a secret token in that position."""
 METADATA_NETWORKS = tuple(
@@ -109,7 +109,7 @@ def _service(address: str) -> Any:
 
 def _check_host(address: str) -> None:
     """Raise `SendError` if the host resolves to a link-local or cloud metadata address."""
-    is_host = address.partition("://")[0].lower() in ANY_HOST_SCHEMES
+    is_host = address.partition("://")[0].lower() in SCHEMES_WITH_HOST
     flags = 0 if is_host else socket.AI_NUMERICHOST  # a token must not be sent to DNS
     try:
         found = socket.getaddrinfo(unquote(urlsplit(address).hostname or ""), None, flags=flags)

@@ -41,7 +41,7 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
     if change.precision == "unknown":
         text = '<span class="muted">Unknown</span>'
     else:
-        text = escape(age(change.seconds_ago) if change.is_close else change.short_text)
+        text = escape(age(change.seconds_ago) if change.is_precise else change.short_text)
     if change.author:
         text += f' by <b data-fact="author">{escape(change.author)}</b>'
     title = escape(f"{capfirst(change.time_text)}, revision {revision}")

@@ -26,7 +26,7 @@ class ChangeFilter:
 
     @classmethod
     def of(cls, query: QueryDict) -> ChangeFilter:
-        """Read the filter from URL parameters. Raises BadAddress if a key or the text is
+        """Read the filter from URL parameters. Raises InvalidInput if a key or the text is
         malformed."""
 
         def keys(name: str) -> tuple[bytes, ...]:

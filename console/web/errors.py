@@ -30,7 +30,7 @@ from console.domain.transfer.differences import BadPlan
 from console.encryption import SecretLost
 from console.jobs.transfer.plan import Expired
 from console.web import setup_errors
-from console.web.key_urls import BadAddress
+from console.web.key_urls import InvalidInput
 
 # The headline, HTTP status and explanation for each kind of error.
 STATES: dict[type[ClusterError], tuple[str, int, str]] = {
@@ -206,7 +206,7 @@ class ErrorPagesMiddleware(MiddlewareMixin):
         if isinstance(error, PermissionDenied):
             note_refusal(request, str(error), getattr(request, "cluster", None))
             return permission_denied(request, error)
-        if isinstance(error, BadAddress):
+        if isinstance(error, InvalidInput):
             return plain(request, "This address is not valid", sentence(error), 400)
         if isinstance(error, BadPlan):
             return plain(request, "This change can't be previewed", sentence(error), 422)

@@ -32,7 +32,7 @@ from console.domain.byte_text import show
 from console.domain.durations import parse_seconds
 from console.monitoring.time_lookup import NoRevisionAtTime
 from console.web.errors import sentence
-from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
+from console.web.key_urls import InvalidInput, bytes_of, lease_id, number_of
 from console.web.revision_field import look_up
 
 TTL_SECONDS_MAX = 9_000_000_000  # the longest lease that etcd grants (spec/lease.md G3)
@@ -68,10 +68,11 @@ class Form(forms.Form):
         return cls(request, **options)
 
     def cleaned_or_raise(self) -> dict[str, Any]:
-        """Validate the form and return its cleaned values. Raises BadAddress if it is invalid. Use
+        """Validate the form and return its cleaned values. Raises InvalidInput if it is invalid.
+        Use
         this for forms that have no visible fields on which to show errors."""
         if not self.is_valid():
-            raise BadAddress("the form is incomplete. Reload the page and try again")
+            raise InvalidInput("the form is incomplete. Reload the page and try again")
         return self.cleaned_data
 
     @property
@@ -116,7 +117,7 @@ class PasswordField(forms.CharField):
 
 class ParsedField(forms.Field):
     """The base class of fields that parse their text. Subclasses implement `parse`, which raises
-    `BadAddress` for invalid text. `clean` turns that error into a `ValidationError`, and returns
+    `InvalidInput` for invalid text. `clean` turns that error into a `ValidationError`, and returns
     `empty` if there is no text."""
 
     widget = CodeInput
@@ -129,7 +130,7 @@ class ParsedField(forms.Field):
         self.validate(value)
         try:
             return self.parse(value) if value else self.empty
-        except BadAddress as error:
+        except InvalidInput as error:
             raise forms.ValidationError(sentence(error)) from None
 
 
@@ -174,7 +175,7 @@ class RevisionField(ParsedField):
 
     def parse(self, text: str) -> int:
         """Return the revision. Raises `ValidationError` if no revision is known for the entered
-        time, and `BadAddress` if the text is neither a time nor a number."""
+        time, and `InvalidInput` if the text is neither a time nor a number."""
         try:
             found = look_up(self.request.reader, text)
         except NoRevisionAtTime as error:
@@ -193,13 +194,13 @@ class DurationField(ParsedField):
         self.seconds_max = seconds_max
 
     def parse(self, text: str) -> int:
-        """Return the seconds. Raises `BadAddress` if the text isn't a duration in the allowed
+        """Return the seconds. Raises `InvalidInput` if the text isn't a duration in the allowed
         range."""
         seconds = parse_seconds(text)
         if not seconds:
-            raise BadAddress("enter a duration such as 90s, 10m, 2h or 1d")
+            raise InvalidInput("enter a duration such as 90s, 10m, 2h or 1d")
         if seconds > self.seconds_max:
-            raise BadAddress(f"enter at most {self.seconds_max:,} seconds")
+            raise InvalidInput(f"enter at most {self.seconds_max:,} seconds")
         return seconds
 
 

@@ -34,7 +34,7 @@ class Search:
 
     @classmethod
     def from_query(cls, query: Mapping[str, str], *, in_values: bool = False) -> Search:
-        """Read a search from URL parameters. Raises BadAddress if a parameter is malformed."""
+        """Read a search from URL parameters. Raises InvalidInput if a parameter is malformed."""
         view_options = ViewOptions.from_query(query)
         needle = Needle.parse(query.get("q", ""), query.get("case") != "match", in_values)
         progress = Progress(

@@ -17,13 +17,19 @@ from django.http import HttpRequest
 from django.urls import get_script_prefix, reverse
 
 from console.domain.byte_text import show
-from console.domain.keys.view_options import SEPARATOR, BadAddress, ViewOptions, bytes_of, number_of
+from console.domain.keys.view_options import (
+    SEPARATOR,
+    InvalidInput,
+    ViewOptions,
+    bytes_of,
+    number_of,
+)
 from console.domain.paging import Page
 from console.domain.records import INT64_MAX
 from console.models import Cluster
 from kvserver.client.key_ranges import prefix_range
 
-__all__ = ["BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
+__all__ = ["InvalidInput", "bytes_of", "key_of", "key_url", "number_of"]
 
 Pairs = list[tuple[str, str]]
 
@@ -33,10 +39,10 @@ because each link contains the whole prefix up to its folder."""
 
 
 def key_of(request: HttpRequest) -> bytes:
-    """Return the key in a request's URL. Raises BadAddress if it is missing or empty."""
+    """Return the key in a request's URL. Raises InvalidInput if it is missing or empty."""
     key = bytes_of(request.GET.get("key", ""))
     if not key:
-        raise BadAddress("the URL doesn't specify a key")
+        raise InvalidInput("the URL doesn't specify a key")
     return key
 
 
@@ -125,8 +131,8 @@ HEX_ID = re.compile(r"-?[0-9a-f]{1,16}", re.IGNORECASE | re.ASCII)
 
 
 def lease_id(text: str) -> int:
-    """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises BadAddress if
+    """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises InvalidInput if
     the text isn't such a number, or doesn't fit into an int64."""
     if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
-        raise BadAddress("a lease ID must be hexadecimal, as shown by etcdctl lease list")
+        raise InvalidInput("a lease ID must be hexadecimal, as shown by etcdctl lease list")
     return int(text, 16)

@@ -22,7 +22,7 @@ from console.monitoring.time_lookup import (
     revision_at_time,
 )
 from console.web.errors import plain
-from console.web.key_urls import BadAddress
+from console.web.key_urls import InvalidInput
 from kvserver.platform.times import BadTime, parse_time
 
 PARAMETERS = dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev")
@@ -39,10 +39,10 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
     query = request.GET.copy()
     try:
         found = look_up(request.reader, query.get(name, ""))  # type: ignore[attr-defined]
-    except (BadAddress, NoRevisionAtTime) as error:
+    except (InvalidInput, NoRevisionAtTime) as error:
         del query[name]
         back = f"{request.path}?{query.urlencode(safe='/:')}"
-        if isinstance(error, BadAddress):
+        if isinstance(error, InvalidInput):
             return plain(request, "Enter a revision or a time", str(error), 400, back=back)
         return plain(request, "No revision is known for this time", str(error), 422, back=back)
     if found is None:
@@ -59,7 +59,7 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
 
 def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) -> datetime | None:
     """Parse `text` as a time in the user's time zone. Returns None if the text is empty or a
-    revision number, and raises BadAddress if it isn't a valid time.
+    revision number, and raises InvalidInput if it isn't a valid time.
 
     Relative times count from `at`, or from now. Set `is_since` if the time starts a period: `2h`
     then means two hours ago."""
@@ -68,13 +68,13 @@ def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) ->
     try:
         return parse_time(text, at or now(), get_current_timezone(), is_since=is_since)
     except BadTime as error:
-        raise BadAddress(re.sub("`(.*?)`", r"“\1”", f"{error}.")) from None
+        raise InvalidInput(re.sub("`(.*?)`", r"“\1”", f"{error}.")) from None
 
 
 def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
     """Find the revision that was current at the time in `text`, such as "10 min ago".
 
-    Returns None if the text is empty or a number. Raises BadAddress if it isn't a valid time, and
+    Returns None if the text is empty or a number. Raises InvalidInput if it isn't a valid time, and
     NoRevisionAtTime if no revision is known for that time."""
     current_time = now()
     requested_time = time_of(text, current_time)

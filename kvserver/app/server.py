@@ -298,7 +298,7 @@ class MemberServer:
         return RepairProgress(
             is_repairing=True,
             received_bytes=sum(peer.received_bytes for peer in stats),
-            pending_entries=max(node.history_index, node.committed) - node.applied_index,
+            pending_entries=max(node.last_replayed_index, node.committed) - node.applied_index,
         )
 
     def _start_maintenance(self) -> None:

@@ -100,12 +100,12 @@ class Moment:
             raise damage
         older = [stored for stored in self.period.snapshots if stored < self.snapshot]
         if not older:
-            raise read_catalog(self.target).without_fallback(self.snapshot, damage)
+            raise read_catalog(self.target).no_fallback_error(self.snapshot, damage)
         try:
             changes = self.period.changes_between(older[-1], self.revision)
         except Damaged as error:
             raise Damaged(f"{damage}, and {error}") from None
-        note = f"An older snapshot and its changes give this state, because {damage}."
+        note = f"An older snapshot and its changes were used instead, because {damage}."
         return replace(self, snapshot=older[-1], changes=changes, notes=(*self.notes, note))
 
     def compact_revision(self) -> int:
@@ -425,7 +425,7 @@ class Catalog:
             raise NotRestorable("; ".join([text, *self.problems]))
         return self.periods[-1]
 
-    def without_fallback(self, snapshot: StoredSnapshot, damage: Damaged) -> Damaged:
+    def no_fallback_error(self, snapshot: StoredSnapshot, damage: Damaged) -> Damaged:
         """Return the error to raise when `snapshot` is damaged and no older snapshot can replace
         it. The message is that of `damage`, with advice on what to restore instead."""
         advice = "try another time"

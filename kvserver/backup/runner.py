@@ -33,7 +33,7 @@ from kvserver.backup.target import Target
 from kvserver.backup.threads import in_thread, wait_until
 from kvserver.errors import BackupError
 
-LEASE_SECONDS = 0.005
+TTL_READ_PAUSE_SECONDS = 0.005
 """The pause between two rounds of reading TTLs. It is short, because a TTL can be read only while
 the lease exists, and the lease of a lock may end very soon."""
 LEAP_IGNORED_SECONDS_MAX = 86400.0
@@ -241,7 +241,7 @@ class Runner:
             pause = RETRY_SECONDS
             with self.progress.retried("leases"):
                 has_more = await in_thread(self._leases.read_some, self.source.get_lease)
-                pause = 0.0 if has_more else LEASE_SECONDS
+                pause = 0.0 if has_more else TTL_READ_PAUSE_SECONDS
             await asyncio.sleep(pause)
 
     async def _expire_regularly(self) -> None:

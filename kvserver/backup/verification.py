@@ -56,7 +56,7 @@ def check_newest_snapshots(catalog: Catalog) -> None:
     for series in catalog.series.values():
         if series.truncated and series.name > catalog.newest().series[-1].name:
             snapshot = series.truncated[0]
-            raise catalog.without_fallback(snapshot, _wrong_size(catalog.target, snapshot))
+            raise catalog.no_fallback_error(snapshot, _wrong_size(catalog.target, snapshot))
 
 
 def _wrong_size(target: Target, snapshot: format.StoredSnapshot) -> Damaged:

@@ -83,7 +83,7 @@ class Channels:
                 stubs.calls += 1
                 return stubs
             stubs = self.take_new(route if isinstance(route, Endpoint) else self.endpoint, loop)
-            stubs.has_reads = route is CurrentChannel.READS
+            stubs.is_for_reads = route is CurrentChannel.READS
             self._routes[route, loop] = stubs
             self._close_unused()
             return stubs
@@ -131,7 +131,7 @@ class Channels:
         with self._lock:
             self._forget(CurrentChannel.READS)
             for stubs in [*self.opened]:
-                if stubs.has_reads:
+                if stubs.is_for_reads:
                     self._close(stubs)
 
     def remove_all(self) -> set[Stubs]:

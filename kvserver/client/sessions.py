@@ -136,7 +136,7 @@ class Session:
         self._keeper = client.transport.shared(Keeper)
         self._process = os.getpid()
         self._is_revocation_answered = False
-        self._caller_gave_up = Inbox[None]()
+        self._caller_attempt_ended = Inbox[None]()
         """Signals that the caller's own attempt to revoke the lease has ended or was skipped."""
 
     @property
@@ -217,12 +217,12 @@ class Session:
                 if seconds:
                     await self._revoke(min(seconds, ATTEMPT_SECONDS))
             finally:
-                self._caller_gave_up.put(None)
+                self._caller_attempt_ended.put(None)
             await self.revoked.wait(deadline)
 
     def abandon(self) -> None:
         """Revoke the lease in the background."""
-        self._caller_gave_up.put(None)
+        self._caller_attempt_ended.put(None)
         self._begin_release()
 
     def _begin_release(self) -> bool:
@@ -309,7 +309,7 @@ class Session:
         """Repeat the revocation until a member answers. Don't stop when the lease should have
         expired: it may still exist, because a new leader extends all leases."""
         # Let `release` make the first attempt.
-        await self._caller_gave_up.wait(monotonic() + ATTEMPT_SECONDS)
+        await self._caller_attempt_ended.wait(monotonic() + ATTEMPT_SECONDS)
         failures = 0
         while not self.revoked.items:
             if failure := await self._revoke(_attempt_seconds(self._client, failures)):

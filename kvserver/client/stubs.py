@@ -79,7 +79,7 @@ class Stubs:
         # `Channels` updates the next three attributes.
         self.calls = 0  # the number of calls in progress
         self.has_failed = False  # whether the last call failed because of this member
-        self.has_reads = False  # whether this channel was opened for reads and watches
+        self.is_for_reads = False  # whether this channel was opened for reads and watches
         self.kv = self._service(rpc_pb2, "KV")
         self.watch = self._service(rpc_pb2, "Watch")
         self.lease = self._service(rpc_pb2, "Lease")

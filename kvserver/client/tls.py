@@ -70,14 +70,14 @@ def connect_tls(
             return tls
 
 
-def may_be_tls(endpoint: Endpoint, failure: CallFailed) -> bool:
+def may_be_tls_failure(endpoint: Endpoint, failure: CallFailed) -> bool:
     return not endpoint.is_socket and MAYBE_TLS.search(failure.message) is not None
 
 
 def explained(config: ClientConfig, endpoint: Endpoint, failure: CallFailed) -> CallFailed:
     """Return a `TlsFailed` that names the problem if TLS has caused `failure`; otherwise return
     `failure`. This may block, because it connects to the endpoint again."""
-    if may_be_tls(endpoint, failure) and (problem := tls_problem(config, endpoint)):
+    if may_be_tls_failure(endpoint, failure) and (problem := tls_problem(config, endpoint)):
         return TlsFailed(Code.UNAVAILABLE, problem, str(endpoint), was_sent=False)
     return failure
 

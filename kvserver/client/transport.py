@@ -65,7 +65,7 @@ from kvserver.client.stubs import (
     renewal,
     renewal_at_proxy,
 )
-from kvserver.client.tls import explained, may_be_tls
+from kvserver.client.tls import explained, may_be_tls_failure
 from kvserver.client.waiting import (
     SECONDS_MAX,
     Inbox,
@@ -466,7 +466,7 @@ class Transport:
         try:
             return await self.with_token(send, deadline)
         except Unavailable as failure:
-            if may_be_tls(endpoint, failure):
+            if may_be_tls_failure(endpoint, failure):
                 cause = in_thread(partial(explained, self.config, endpoint, failure))
                 if await has_ended(cause, deadline):
                     raise cause.result() from None

@@ -200,7 +200,7 @@ class MemberLoop:
         if not step.must_sync:
             self._unsynced_hard_state = step.hard_state
             return
-        if step.entries and self._apply_loop.applied_index >= self._node.history_index:
+        if step.entries and self._apply_loop.applied_index >= self._node.last_replayed_index:
             # This member is up to date. If it falls behind, it will apply logins late, which must
             # not revive expired auth tokens. So the TTL of those tokens will count from now.
             self._apply_loop.replayed_token_ttl_start = self._pauses.last_running_at
@@ -297,7 +297,7 @@ class MemberLoop:
 
     def _conf_changed(self) -> None:
         """Update the parts that depend on the member list, and save the commit index."""
-        is_history = self._apply_loop.applied_index <= self._node.history_index
+        is_history = self._apply_loop.applied_index <= self._node.last_replayed_index
         self._events.state_changed(is_history=is_history)
         self._membership_tracker.update()
         if self._unsynced_hard_state is not None:

@@ -143,7 +143,7 @@ class PeriodicTasks:
     def _tick(self) -> None:
         # Stop the member if a read has found damage. The read itself only returned an error to its
         # client.
-        self._storage.backend.raise_damage()
+        self._storage.backend.raise_if_damaged()
         self._ticker.tick(self._clock.monotonic())
         self._log.summarize_if_due()
 

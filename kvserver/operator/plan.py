@@ -553,7 +553,7 @@ def _clean_up(state: ClusterState) -> Step | None:
     for instance in state.instances:
         if instance.is_retired:
             has_left = instance.name not in members and not instance.is_removed
-            if has_left and instance.has_volume and not instance.is_former:
+            if has_left and instance.has_volume and not instance.is_permanently_retired:
                 return RetireVolume(instance.name)
         elif instance.name in members:
             if not instance.has_joined:

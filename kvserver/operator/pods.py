@@ -88,7 +88,7 @@ def instances(
                 is_leaving=LEAVING in labels,
                 is_retired=FORMER in labels or labels.get(RETIRED, "false") != "false",
                 is_removed=labels.get(RETIRED) == REMOVED,
-                is_former=FORMER in labels,
+                is_permanently_retired=FORMER in labels,
                 is_recovering=RECOVERING in labels,
                 claim=claim_state(spec, volumes[name]),
                 pod=pod,

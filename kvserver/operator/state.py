@@ -110,7 +110,7 @@ class Instance:
     """Whether the volume is no longer used, after a removal, a recovery, or the user's decision."""
     is_removed: bool = False
     """Whether the volume is retired because the operator has removed its member."""
-    is_former: bool = False
+    is_permanently_retired: bool = False
     """Whether the volume is permanently retired, because its member has left the cluster. It then
     stays retired even if the user removes the label that retired it."""
     is_recovering: bool = False

@@ -47,7 +47,9 @@ def main() -> None:
     "--keep", default=0, help="how many snapshots to keep; with 0, URL must not contain a backup"
 )
 def save(url: str, directory: str, keep: int) -> None:
-    """Store and verify a snapshot, and print its status as JSON. DIRECTORY is the end of URL."""
+    """Store and verify a snapshot, and print its status as JSON.
+
+    DIRECTORY is the last part of the path in URL. It only appears in the printed file name."""
     target = open_target(url)
     if not keep and read_catalog(target).periods:
         raise BackupError(f"{target.url} already exists, and a backup is never overwritten")

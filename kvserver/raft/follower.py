@@ -62,7 +62,7 @@ def handle_append(raft: Raft, message: Message) -> None:
         committed = log.committed
         if entries and message.index < message.commit <= NUMBER_MAX:
             # Some of these entries were committed before they arrived: this member is catching up.
-            log.history_index = max(log.history_index, message.commit)
+            log.last_replayed_index = max(log.last_replayed_index, message.commit)
         if message.commit > committed:
             log.commit_to(min(message.commit, last_new))
         if message.context == EARLY_COMMIT:

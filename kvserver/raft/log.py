@@ -47,9 +47,9 @@ class RaftLog:
         "applied",
         "applying",
         "committed",
-        "history_index",
         "is_snapshot_persisting",
         "last_index",
+        "last_replayed_index",
         "pending_snapshot",
         "pending_writes",
         "persisted",
@@ -62,7 +62,7 @@ class RaftLog:
         last = storage.last_index
         self.last_index = last
         """A copy of `storage.last_index`, which is read very often."""
-        self.history_index = last
+        self.last_replayed_index = last
         """The last index that this member *replays*: other members may have applied the entries up
         to it long ago. These entries were in the log at startup, or were already committed when
         they arrived. While the member catches up, this index can be higher than `last_index`."""
@@ -176,7 +176,7 @@ class RaftLog:
         self.storage.truncate_from(index)
         kept = index - 1
         self.last_index = kept
-        self.history_index = min(self.history_index, kept)
+        self.last_replayed_index = min(self.last_replayed_index, kept)
         self.persisted = min(self.persisted, kept)
         self.persisting = min(self.persisting, kept)
         for write in self.pending_writes:

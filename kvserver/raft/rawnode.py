@@ -118,11 +118,11 @@ class RawNode:
         return self._raft.is_repairing
 
     @property
-    def history_index(self) -> int:
+    def last_replayed_index(self) -> int:
         """The index of the last entry that this member replays, because other members may have
         applied it long ago. An entry is replayed if it was in the log when this member started, or
         was already committed when it arrived."""
-        return self._raft.log.history_index
+        return self._raft.log.last_replayed_index
 
     @property
     def committed(self) -> int:

@@ -38,12 +38,14 @@ class ControlFrameLimiter:
         self._excess_frames += cost
         return self._excess_frames > self._burst
 
-    def exceeded(self, now: float, bytes_sent: int, calls: int, stream_messages: int = 0) -> bool:
+    def exceeded(
+        self, now: float, bytes_sent: int, calls: int, stream_message_count: int = 0
+    ) -> bool:
         """Subtract the allowed frames from the count. Return whether it is still above the limit.
 
-        `bytes_sent`, `calls` and `stream_messages` are totals since the connection was opened.
+        `bytes_sent`, `calls` and `stream_message_count` are totals since the connection was opened.
         Unused allowance from this traffic is kept for later; unused allowance from time is not."""
-        allowance = bytes_sent / BYTES_PER_FRAME + calls + stream_messages * FRAMES_PER_MESSAGE
+        allowance = bytes_sent / BYTES_PER_FRAME + calls + stream_message_count * FRAMES_PER_MESSAGE
         allowed_frames = min(self._excess_frames, max(0.0, allowance - self._used_allowance))
         self._used_allowance += allowed_frames
         self._excess_frames -= allowed_frames

@@ -72,7 +72,7 @@ class Volume:
     is_leaving: bool = False
     is_retired: bool = False
     is_removed: bool = False
-    is_former: bool = False
+    is_permanently_retired: bool = False
     is_recovering: bool = False
     image: str = ""
     settings: str = ""
@@ -403,7 +403,7 @@ class World:
             is_leaving=volume.is_leaving,
             is_retired=volume.is_retired,
             is_removed=volume.is_removed,
-            is_former=volume.is_former,
+            is_permanently_retired=volume.is_permanently_retired,
             is_recovering=volume.is_recovering,
             pod=seen,
         )
@@ -426,7 +426,7 @@ class World:
             case steps.RequireData(name):
                 self.pods[name].may_start_empty = False
             case steps.RetireVolume(name):
-                self.volumes[name].is_retired = self.volumes[name].is_former = True
+                self.volumes[name].is_retired = self.volumes[name].is_permanently_retired = True
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 self.volumes[name].has_joined, self.volumes[name].is_leaving = True, False
             case steps.BeginRecovery(name):
@@ -436,7 +436,7 @@ class World:
                 self.volumes[name].is_recovering = False
             case steps.NoteRecovered(name):
                 for other, volume in self.volumes.items():
-                    volume.is_retired = volume.is_former = other != name
+                    volume.is_retired = volume.is_permanently_retired = other != name
                     volume.is_removed = False
                 self.volumes[name].is_recovering = self.volumes[name].is_leaving = False
             case _:
@@ -454,7 +454,7 @@ class World:
             assert self.has_quorum(), f"removing {name} cost the quorum"
         if ends > 1 and not volume.is_retired:
             volume.is_leaving, volume.is_retired, volume.is_removed = False, True, True
-            volume.is_former = True
+            volume.is_permanently_retired = True
 
     def start_pod(self, step: steps.StartPod) -> None:
         assert step.name not in self.pods

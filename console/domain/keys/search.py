@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from console.domain.keys.view_options import BadAddress, bytes_of
+from console.domain.keys.view_options import InvalidInput, bytes_of
 from console.domain.records import Key, ReadPart
 from console.domain.values.decoders import searched_texts
 from console.domain.values.masking import masked
@@ -59,7 +59,7 @@ class Needle:
     @classmethod
     def parse(cls, text: str, ignores_case: bool = False, in_values: bool = False) -> Needle:
         """Parse a search text. It may contain the escapes of byte_text.py, and `*` for any bytes.
-        Raises BadAddress for an invalid escape."""
+        Raises InvalidInput for an invalid escape."""
         parts = [part for part in text.split("*") if part] or [""]
         as_typed = None
         if in_values and "\\" in text:
@@ -67,7 +67,7 @@ class Needle:
             as_typed = cls(first, ignores_case, in_values, tuple(following))
         try:
             first, *following = map(bytes_of, parts)
-        except BadAddress:
+        except InvalidInput:
             if as_typed is None:
                 raise
             return as_typed

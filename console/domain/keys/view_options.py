@@ -17,8 +17,8 @@ SEPARATOR = b"/"
 FLAT = "none"
 
 
-class BadAddress(ValueError):
-    """A URL or a field contains invalid bytes or an invalid revision; the text says why."""
+class InvalidInput(ValueError):
+    """A URL or a field has an invalid value; the message says why."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class ViewOptions:
 
     @classmethod
     def from_query(cls, query: Mapping[str, str]) -> ViewOptions:
-        """Read the options from URL parameters. Raises BadAddress if a value is invalid."""
+        """Read the options from URL parameters. Raises InvalidInput if a value is invalid."""
         text = query.get("sep", "")
         separator = b"" if text == FLAT else bytes_of(text) or SEPARATOR
         return cls(separator, number_of(query.get("rev", "")), query.get("read") == "serializable")
@@ -74,18 +74,18 @@ PLAIN = ViewOptions()
 
 
 def bytes_of(text: str) -> bytes:
-    """Convert text with escapes (byte_text.py) to bytes. Raises BadAddress for a bad escape."""
+    """Convert text with escapes (byte_text.py) to bytes. Raises InvalidInput for a bad escape."""
     try:
         return parse(text)
     except ValueError as error:
-        raise BadAddress(str(error)) from None
+        raise InvalidInput(str(error)) from None
 
 
 def number_of(text: str) -> int:
-    """Parse a revision, count or ID from a URL. An empty text is 0. Raises BadAddress unless the
+    """Parse a revision, count or ID from a URL. An empty text is 0. Raises InvalidInput unless the
     text is a whole number from 0 to INT64_MAX."""
     if not text:
         return 0
     if not (text.isascii() and text.isdecimal()) or len(text) > 19 or int(text) > INT64_MAX:
-        raise BadAddress(f"{text[:30]!r} is not a revision; expected a whole number, such as 42")
+        raise InvalidInput(f"{text[:30]!r} is invalid; expected a whole number, such as 42")
     return int(text)

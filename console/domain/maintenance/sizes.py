@@ -161,7 +161,7 @@ def _history_findings(
         return []
     percent = 100 * overall.old_bytes // overall.all_bytes
     description = (
-        f"{percent} % of the records are history: {overall.old_versions} old versions and "
+        f"{percent} % of the data is history: {overall.old_versions} old versions and "
         f"{overall.tombstones} tombstones in {window_revisions} retained revisions."
     )
     if files and all(is_defragmenting_enough(f.sizes.in_use_bytes, f.quota_bytes) for f in files):

@@ -31,7 +31,7 @@ from console.pages.keys.writes import put_key, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, plain
 from console.web.key_urls import (
-    BadAddress,
+    InvalidInput,
     bytes_of,
     key_of,
     key_url,
@@ -58,7 +58,7 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         prefix = bytes_of(prefix_text)
         after = bytes_of(request.GET.get("after", ""))
         seen = number_of(request.GET.get("seen", "")) if after else 0
-    except (ArchiveError, BadAddress) as error:
+    except (ArchiveError, InvalidInput) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
     context = page_context("snapshots", name) | {
         "file": name,
@@ -115,7 +115,7 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
         path = file_of(request.cluster, name)
         key = key_of(request)
         saved = _read_saved_key(path, key)
-    except (ArchiveError, BadAddress, BackupError, OSError) as error:
+    except (ArchiveError, InvalidInput, BackupError, OSError) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
     if saved is None:
         text = f"The snapshot doesn't contain the key {show(key)}, or hasn't been opened yet."
@@ -163,7 +163,7 @@ def _restore_key(
     target = f"{show(saved.key)} from {file}"
     if put is None:
         return _render_preview(request, saved, context)
-    written = put_key(request, "take key out of snapshot", put, base=base, target=target)
+    written = put_key(request, "restore key from snapshot", put, base=base, target=target)
     if not written.is_done:
         return _render_preview(request, saved, context, conflict=base)
     toast(request, "Restored", saved.key, mod=written.revision, to=base)

@@ -24,7 +24,7 @@ from console.pages.history.older import older_search, query_pairs, wants_older_h
 from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter
 from console.web.change_rows import Row
-from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
+from console.web.key_urls import InvalidInput, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
 from kvserver.admin.history.replay_limit import REVISION_LIMITS
 from kvserver.client.key_ranges import KeyRange, after
@@ -184,7 +184,7 @@ class Bounds:
     is_exact: bool = True
 
 
-class BadFilter(BadAddress):
+class BadFilter(InvalidInput):
     """The text in the form field `name` is neither a revision nor a time."""
 
     def __init__(self, name: str, message: str) -> None:
@@ -200,7 +200,7 @@ def _bounds(request: ConsoleRequest, name: str, newest: int) -> Bounds | None:
         at = time_of(text, is_since=name == "since")
         if at is None:
             return Bounds(number_of(text), number_of(text))
-    except BadAddress as error:
+    except InvalidInput as error:
         raise BadFilter(name, str(error)) from None
     if at >= now():
         return Bounds(newest + 1, newest)

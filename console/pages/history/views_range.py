@@ -27,7 +27,7 @@ from console.pages.history.older import older_search, replay_from
 from console.pages.history.timeline import BadFilter, Search, rows_of, timeline
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, cluster_error, plain
-from console.web.key_urls import BadAddress, bytes_of, number_of
+from console.web.key_urls import InvalidInput, bytes_of, number_of
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
@@ -50,7 +50,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
     try:
         prefix = bytes_of(page["prefix_text"])
         position = number_of(request.GET.get("at", ""))
-    except BadAddress as error:
+    except InvalidInput as error:
         return render(request, "history/range.html", {**page, "bad_prefix": error}, status=400)
     keys = prefix_range(prefix)
     page |= {"prefix": prefix, "range": keys}

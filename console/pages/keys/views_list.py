@@ -28,7 +28,7 @@ from console.pages.keys.context import keep_separator, view_options_context
 from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
-from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, page_url, path_parts
+from console.web.key_urls import InvalidInput, bytes_of, list_url, page_of, page_url, path_parts
 from console.web.layout import page_context
 from console.web.visits import is_favourite
 
@@ -44,7 +44,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         view_options = ViewOptions.from_query(request.GET)
         prefix, page = page_of(request, view_options)
         start = bytes_of(request.GET.get("start", "")) or None
-    except BadAddress as error:
+    except InvalidInput as error:
         context = common | {
             "bad_prefix": str(error),
             "shows": "list",

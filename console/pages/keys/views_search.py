@@ -27,7 +27,7 @@ from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
 from console.web.key_search import Search, next_step_url
-from console.web.key_urls import BadAddress, list_url, number_of, query_url
+from console.web.key_urls import InvalidInput, list_url, number_of, query_url
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
@@ -57,7 +57,7 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
     try:
         wanted = Search.from_query(query, in_values=in_values)
         skip = number_of(query.get("skip", ""))
-    except BadAddress as error:
+    except InvalidInput as error:
         context = {**page, **view_options_context(PLAIN), "bad_search": str(error)}
         return render(request, "keys/search.html", context, status=200 if is_typing else 400)
     prefix = wanted.prefix

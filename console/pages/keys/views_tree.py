@@ -11,7 +11,7 @@ from console.domain.keys.view_options import ViewOptions
 from console.domain.roles import Role
 from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
-from console.web.key_urls import BadAddress, bytes_of, key_of, list_url, number_of
+from console.web.key_urls import InvalidInput, bytes_of, key_of, list_url, number_of
 from kvserver.client.key_ranges import KeyRange
 
 
@@ -35,7 +35,7 @@ def tree(request: ConsoleRequest) -> HttpResponse:
         pin = number_of(request.GET.get("pin", ""))
         level = number_of(request.GET.get("level", ""))
         chosen = bytes_of(request.GET.get("key", "")) or None
-    except BadAddress as error:
+    except InvalidInput as error:
         return HttpResponse(str(error), status=400, content_type="text/plain")
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))

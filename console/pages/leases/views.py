@@ -24,7 +24,7 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.forms import DurationField, Form, LeaseField
-from console.web.key_urls import BadAddress, bytes_of, lease_id, number_of
+from console.web.key_urls import InvalidInput, bytes_of, lease_id, number_of
 from console.web.layout import is_dialog, page_context, pager
 from kvserver.admin.locks import TooManyLeases
 
@@ -193,7 +193,7 @@ def locks(request: ConsoleRequest) -> HttpResponse:
     }
     try:
         held_locks = request.reader.locks(bytes_of(page["prefix"]))
-    except BadAddress as error:
+    except InvalidInput as error:
         return plain(request, "Invalid prefix", str(error), 400)
     except TooManyLeases:
         return render(request, "leases/locks.html", page | {"needs_prefix": True})

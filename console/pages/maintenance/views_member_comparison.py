@@ -14,7 +14,7 @@ from console.domain.maintenance.plan import verdict
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, allow
-from console.web.key_urls import BadAddress, bytes_of
+from console.web.key_urls import InvalidInput, bytes_of
 from console.web.layout import page_context
 
 
@@ -48,7 +48,7 @@ def compare_key(request: ConsoleRequest) -> HttpResponse:
     }
     try:
         key = bytes_of(text)
-    except BadAddress as error:
+    except InvalidInput as error:
         context["bad_key"] = str(error)
         return render(request, "maintenance/compare_key.html", context, status=400)
     if not key:

@@ -23,7 +23,7 @@ from console.models import Account, Cluster
 from console.pages.palette.targets import Group, Target, groups
 from console.web.access import ConsoleRequest, Who, allow
 from console.web.key_search import Search, next_step_url
-from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, page_url
+from console.web.key_urls import InvalidInput, bytes_of, key_url, list_url, page_url
 from console.web.layout import remembered
 from kvserver.client.key_ranges import prefix_range
 
@@ -83,7 +83,7 @@ def search(request: ConsoleRequest) -> HttpResponse:
     try:
         text = bytes_of(query)
         step = Search.from_query(request.GET).step(request.reader, range(KEYS_SHOWN))
-    except BadAddress as error:
+    except InvalidInput as error:
         return render(request, "palette/_search.html", {"trouble": str(error)})
     except ClusterError as error:
         return render(request, "palette/_search.html", {"trouble": error.message})
@@ -102,7 +102,7 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
     try:
         prefix = bytes_of(query)
         targets = _keys_starting_with(cluster, prefix)
-    except BadAddress as error:
+    except InvalidInput as error:
         return {"trouble": f"Keys weren't searched: {error}."}
     except ClusterError as error:
         return {"trouble": f"Key search failed: {error.message}", "retry": query}

@@ -42,7 +42,7 @@ from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import form_again, sentence
 from console.web.forms import Form
-from console.web.key_urls import BadAddress, number_of, page_url
+from console.web.key_urls import InvalidInput, number_of, page_url
 from console.web.revision_field import look_up, time_of
 from console.web.uploads import receive_piece
 from kvserver.admin.values.key_files import KeyFileError, encode_entry
@@ -54,7 +54,7 @@ TEMPLATE = "transfer/form.html"
 ERRORS_SHOWN_IN_FORM = (
     BadPlan,
     KeyFileError,
-    BadAddress,
+    InvalidInput,
     NoRevisionAtTime,
     BackupError,
     ArchiveError,
@@ -264,7 +264,7 @@ def _resolve_revision(reader: Reader, text: str, prefix: bytes, notes: list[str]
     try:
         at_time = look_up(reader, text)
         number = at_time.revision if at_time else number_of(text)
-    except (BadAddress, NoRevisionAtTime) as error:
+    except (InvalidInput, NoRevisionAtTime) as error:
         raise forms.ValidationError({"revision": sentence(error)}) from None
     if at_time:
         notes.append(at_time.description)

@@ -24,7 +24,7 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain, sentence
 from console.web.forms import Form, KeyField, ParsedField
-from console.web.key_urls import BadAddress, bytes_of, page_url
+from console.web.key_urls import InvalidInput, bytes_of, page_url
 from console.web.layout import page_context
 
 NAME_BYTES_MAX = 200
@@ -89,19 +89,20 @@ def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
 
 
 def name_of(request: ConsoleRequest, field: str = "name") -> str:
-    """Return the user or role name in the URL. Raises `BadAddress` if it is missing or invalid."""
+    """Return the user or role name in the URL. Raises `InvalidInput` if it is missing or
+    invalid."""
     name = text_of(request.GET.get(field, ""))
     if not name:
-        raise BadAddress("the user or role name is missing")
+        raise InvalidInput("the user or role name is missing")
     return name
 
 
 def text_of(field: str) -> str:
-    """Decode a user or role name from its escaped form. Raises `BadAddress` if it isn't UTF-8."""
+    """Decode a user or role name from its escaped form. Raises `InvalidInput` if it isn't UTF-8."""
     try:
         return bytes_of(field).decode()
     except UnicodeDecodeError:
-        raise BadAddress("the name is not valid UTF-8") from None
+        raise InvalidInput("the name is not valid UTF-8") from None
 
 
 class NameField(ParsedField):
@@ -110,10 +111,10 @@ class NameField(ParsedField):
     empty = ""
 
     def parse(self, text: str) -> str:
-        """Decode an escaped name. Raises `BadAddress` if it is invalid or too long."""
+        """Decode an escaped name. Raises `InvalidInput` if it is invalid or too long."""
         name = text_of(text)
         if len(name.encode()) > NAME_BYTES_MAX:
-            raise BadAddress(f"a name can have at most {NAME_BYTES_MAX} bytes")
+            raise InvalidInput(f"a name can have at most {NAME_BYTES_MAX} bytes")
         return name
 
 

@@ -31,7 +31,7 @@ from console.pages.users.forms import (
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.forms import Form
-from console.web.key_urls import BadAddress, bytes_of, number_of
+from console.web.key_urls import InvalidInput, bytes_of, number_of
 from console.web.layout import is_dialog, pager
 
 PAGE_ROLES = 100
@@ -187,7 +187,7 @@ def _grant_preview_context(
 def revoke_permission(request: WriteRequest) -> HttpResponse:
     """Revoke the permission with exactly the bounds `key` and `range_end`, after a confirmation.
 
-    Raises `BadAddress` if the role has no such permission."""
+    Raises `InvalidInput` if the role has no such permission."""
     name = name_of(request)
     key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
     etcd_role = auth.role(request.reader, name)
@@ -197,7 +197,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         if (granted.key, granted.range_end) == key_and_end
     ]
     if not matching:
-        raise BadAddress("the role has no permission on this range")
+        raise InvalidInput("the role has no permission on this range")
     permission = matching[0]
     step = steps.revoke_permission(request, name, permission)
     if request.method == "POST":

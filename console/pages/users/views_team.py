@@ -35,7 +35,7 @@ from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow, as_console_admin
 from console.web.errors import form_again
 from console.web.forms import Form, KeyField
-from console.web.key_urls import BadAddress
+from console.web.key_urls import InvalidInput
 
 ACCESS = {"readwrite": "Read and write", "read": "Read only"}
 USERS_MAX = 50
@@ -57,10 +57,11 @@ class NamesField(NameField):
     empty: Any = ()
 
     def parse(self, text: str) -> Any:
-        """Return the distinct names. Raises `BadAddress` for an invalid name or too many names."""
+        """Return the distinct names. Raises `InvalidInput` for an invalid name or too many
+        names."""
         words = text.replace(",", " ").split()
         if len(words) > USERS_MAX:
-            raise BadAddress(f"enter at most {USERS_MAX} names")
+            raise InvalidInput(f"enter at most {USERS_MAX} names")
         return tuple(dict.fromkeys(map(NameField().parse, words)))
 
 

@@ -57,7 +57,7 @@ class SentRows:
     def forget(self) -> None:
         self._folds.clear()
 
-    def continue_in(self, fold: Fold) -> None:
+    def merge_earlier_row_into(self, fold: Fold) -> None:
         """If a row was sent for the same key and kind of change, add its changes to `fold`.
 
         Then remember `fold` for the key's next change, unless it has too many lines."""
@@ -133,7 +133,7 @@ def rows_html(
         sent.forget()
     for row in rows:
         if folds and not row.is_long:
-            sent.continue_in(row.fold)
+            sent.merge_earlier_row_into(row.fold)
     context = {
         "cluster": cluster,
         "scope": scope,

@@ -24,7 +24,7 @@ from console.domain.history.cursors import union
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.web.change_filter import ChangeFilter
-from console.web.key_urls import BadAddress, Pairs, bytes_of, number_of
+from console.web.key_urls import InvalidInput, Pairs, bytes_of, number_of
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
 KINDS = {"all": "All events", "puts": "Puts only", "deletes": "Deletes only"}
@@ -137,14 +137,14 @@ class _ParameterParser:
     def __call__(self, read: Callable[[], Value], default: Value) -> Value:
         try:
             return read()
-        except BadAddress as error:
+        except InvalidInput as error:
             self.errors.append(str(error))
             return default
 
 
 def _parse_kind(text: str) -> str:
     if text not in KINDS:
-        raise BadAddress(f"{text[:20]!r} is not an event type; expected all, puts or deletes")
+        raise InvalidInput(f"{text[:20]!r} is not an event type; expected all, puts or deletes")
     return text
 
 
@@ -157,5 +157,5 @@ def _parse_range(key: str, end: str) -> KeyRange:
         return one_key(bytes_of(key))
     keys = KeyRange(bytes_of(key) or FROM_NUL, bytes_of(end))
     if keys.has_end and keys.start >= keys.end:
-        raise BadAddress("a range is empty: its end must come after its start")
+        raise InvalidInput("a range is empty: its end must come after its start")
     return keys

@@ -10,7 +10,7 @@ don't fit into one slice:
 - The compares of a large transaction take several slices. Nothing else is applied meanwhile.
 
 A member that restarts, joins, repairs itself or was disconnected "replays" entries that the other
-members applied long ago: those up to `RawNode.history_index`. A replayed entry changes the
+members applied long ago: those up to `RawNode.last_replayed_index`. A replayed entry changes the
 replicated state like any other entry. But it raises no alarm and isn't logged, and a replayed login
 doesn't restart the TTL of its auth token."""
 
@@ -164,8 +164,8 @@ class ApplyLoop:
         now = times.begin()
         end = self._scheduler.slice_end(now)
         is_armed = failpoints.is_armed(BEFORE_APPLY_FAILPOINT)
-        history_index = self._node.history_index
-        if self.applied_index < history_index:
+        last_replayed_index = self._node.last_replayed_index
+        if self.applied_index < last_replayed_index:
             self._quota.suspend()
         while queue and boundary is None and times.clock_read_at <= end:
             if (
@@ -195,7 +195,7 @@ class ApplyLoop:
         self._storage.note_applied(self.applied_index, self.applied_term)
         applier = self._applier
         applier.refresh_quota()
-        if self._quota.is_replaying and self.applied_index >= history_index:
+        if self._quota.is_replaying and self.applied_index >= last_replayed_index:
             self._quota.resume()
         if applier.is_over_quota:
             applier.is_over_quota = False
@@ -264,7 +264,7 @@ class ApplyLoop:
         else:
             kind, request, identity = decode_command(data, index)
             waiter = None
-            if kind is Kind.AUTHENTICATE and index <= self._node.history_index:
+            if kind is Kind.AUTHENTICATE and index <= self._node.last_replayed_index:
                 # With the current time, replaying an old login would revive its expired token.
                 now = self.replayed_token_ttl_start
 
@@ -327,7 +327,7 @@ class ApplyLoop:
             times.batch_kind = kind
             times.batch.append((request, proposal))
             return
-        is_history = index <= self._node.history_index
+        is_history = index <= self._node.last_replayed_index
         times.note(kind, request, proposal, failure, is_history)
         if failure is None and kind in LOGGED_KINDS:
             self._events.applied(kind, request, identity.username, is_history=is_history)

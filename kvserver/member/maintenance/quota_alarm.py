@@ -94,9 +94,12 @@ class QuotaAlarm:
     def _sizes(self) -> Sizes:
         backend = self._storage.backend
         # The file also needs room for the unflushed changes, and for a retry of a refused write.
-        coming_bytes = backend.pending_bytes + self._largest_refused_bytes
+        pending_and_refused_bytes = backend.pending_bytes + self._largest_refused_bytes
         return Sizes(
-            backend.size_bytes, backend.size_in_use_bytes, coming_bytes, self._applier.quota_bytes
+            backend.size_bytes,
+            backend.size_in_use_bytes,
+            pending_and_refused_bytes,
+            self._applier.quota_bytes,
         )
 
     def remedy(self, *, has_caught_up: bool = False) -> Remedy:

@@ -23,14 +23,14 @@ was just defragmented has some free pages."""
 class Sizes(NamedTuple):
     file_bytes: int
     in_use_bytes: int
-    coming_bytes: int
+    pending_and_refused_bytes: int
     """The size of the unflushed changes, plus the size of the largest write that was refused."""
     quota_bytes: int
     """Negative if there is no quota."""
 
     def exceeds(self, share: float) -> bool:
         """Whether the file and the coming changes need more than this share of the quota."""
-        return 0 < share * self.quota_bytes <= self.file_bytes + self.coming_bytes
+        return 0 < share * self.quota_bytes <= self.file_bytes + self.pending_and_refused_bytes
 
 
 class Remedy(Enum):

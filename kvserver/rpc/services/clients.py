@@ -181,7 +181,7 @@ class ClientsService:
             agent=str(metadata.get("user-agent", "")).encode(errors="replace").decode(),
             connected_seconds=int(connection.table.context.loop.time() - connection.opened_at),
             requests=connection.table.calls_ended,
-            messages=connection.writer.stream_messages,
+            messages=connection.writer.stream_message_count,
             bytes_received=connection.bytes_received,
             bytes_sent=connection.writer.bytes_sent,
             open_calls=paths.total(),

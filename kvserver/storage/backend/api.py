@@ -224,7 +224,7 @@ class FileBackend(Backend, Protocol):
         that this process has written or checked. Raises `FatalError` if the file can't be opened or
         renamed."""
 
-    def raise_damage(self) -> None:
+    def raise_if_damaged(self) -> None:
         """Raise `DamagedDatabase` if an earlier read has found damage."""
 
     def scrub(self) -> tuple[int, bool]:

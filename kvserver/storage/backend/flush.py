@@ -36,11 +36,11 @@ class FlushJob:
         self,
         environment: Environment,
         buffer: WriteBuffer,
-        slice_tombstones: int,
+        tombstones_per_pause: int,
         reads_ahead: bool = False,
     ) -> None:
         """During each pause of the event loop, the job writes up to `FLUSH_SLICE_RECORDS` records.
-        If the buffer has the tombstones of a large deletion, the limit is `slice_tombstones`.
+        If the buffer has the tombstones of a large deletion, the limit is `tombstones_per_pause`.
 
         With `reads_ahead`, records are loaded from disk before the job deletes them."""
         self.environment = environment
@@ -52,7 +52,7 @@ class FlushJob:
         self.size_bytes = 0
         self.size_in_use_bytes = 0
         self.is_durable = False
-        self._slice_tombstones = slice_tombstones
+        self._slice_tombstones = tombstones_per_pause
 
     def run(self, pause: Pause) -> None:
         with lmdb_errors("the flush of the backend failed", self.environment.path):

@@ -302,7 +302,7 @@ class LmdbBackend:
     def begin_flush(self) -> Job | None:
         # Don't flush after a read has found damage. The error may have interrupted the apply of an
         # entry, and the flush would store half of that entry's changes.
-        self.raise_damage()
+        self.raise_if_damaged()
         if self._job is not None or self._active.is_empty:
             return None
         self._flushing = self._active
@@ -401,7 +401,7 @@ class LmdbBackend:
 
     # Damage
 
-    def raise_damage(self) -> None:
+    def raise_if_damaged(self) -> None:
         if self._environment.damage is not None:
             raise self._environment.damage
 

@@ -135,11 +135,12 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
     [(prefix, keys_in_prefix)] = counts.most_common(1)
     prefix_text = prefix.decode(errors="backslashreplace")
     if prefix and keys_in_prefix > PREFIX_SHARE_MAX * counts.total():
+        counted = f"the first {KEYS_COUNTED_MAX}" if count > KEYS_COUNTED_MAX else count
         yield Finding(
             "large-prefix",
             Severity.WARN,
             "Large prefix",
-            f"{keys_in_prefix / counts.total():.0%} of {count} keys begin with {prefix_text}",
+            f"{keys_in_prefix / counts.total():.0%} of {counted} keys begin with {prefix_text}",
             "Check whether they are all needed.",
             f"kvctl tree {shlex.quote(prefix_text)}",
         )

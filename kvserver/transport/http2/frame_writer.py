@@ -71,7 +71,7 @@ class FrameWriter:
         self.initial_window = frames.WINDOW_BYTES_DEFAULT
         self.frame_bytes_max = frames.FRAME_BYTES_DEFAULT
         self.bytes_sent = 0
-        self.stream_messages = 0
+        self.stream_message_count = 0
         """Number of messages that streaming calls have sent and received."""
         self.unsent_bytes = 0
         """Total size of the response data that is queued in the connection's streams."""
@@ -169,7 +169,7 @@ class FrameWriter:
         self.send_window -= size
         stream.send_window -= size
         self.emit(frames.header(frames.DATA, 0, stream.stream_id, size) + messages)
-        self.stream_messages += count
+        self.stream_message_count += count
         self.output_seen = True
         return True
 

@@ -194,5 +194,7 @@ class StreamTable:
             return
         now = self.context.loop.time()
         calls = self.calls_ended + 2 * self._most_open_calls
-        if self._limiter.exceeded(now, self.writer.bytes_sent, calls, self.writer.stream_messages):
+        if self._limiter.exceeded(
+            now, self.writer.bytes_sent, calls, self.writer.stream_message_count
+        ):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too many control frames")

@@ -154,7 +154,7 @@ class StreamingCall(GrpcCall):
         size = 0
         for received in messages:
             size += held_size(received)
-        self.table.writer.stream_messages += len(messages)
+        self.table.writer.stream_message_count += len(messages)
         self._messages.extend(messages)
         self._used_window_bytes += len(payload)
         if (

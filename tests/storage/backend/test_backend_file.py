@@ -153,7 +153,7 @@ def test_database_whose_applied_index_is_ahead_of_the_raft_log_is_fatal(
     buffer = WriteBuffer()
     buffer.records[revision_key(4)] = b"record"
     with pytest.raises(FatalError, match="do not belong together"):
-        FlushJob(environment, buffer, slice_tombstones=1).run(NO_PAUSE)
+        FlushJob(environment, buffer, tombstones_per_pause=1).run(NO_PAUSE)
     environment.close()
 
 

@@ -79,7 +79,7 @@ class AuthInvariants:
         if token not in self.tokens:
             return False
         user, sent_at = self.tokens[token]
-        first = max(process.applied_from, process.core.member.node.history_index + 1)
+        first = max(process.applied_from, process.core.member.node.last_replayed_index + 1)
         if not first <= int(token.rpartition(".")[2]) < applied_index:
             return False
         return not any(name == user and at >= sent_at for (name, _), at in self._dropped.items())

@@ -277,7 +277,7 @@ class MemoryBackend:
     def check(self, path: str) -> None:
         """Do nothing, because there are no files."""
 
-    def raise_damage(self) -> None:
+    def raise_if_damaged(self) -> None:
         """Do nothing, because memory isn't damaged."""
 
     def open_snapshot(self) -> BackendSnapshot:

@@ -178,7 +178,7 @@ def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, direct
     assert browser.post(key_url, {"base": mod}).status_code == 302
     assert store.get(changed).value == b"then <b>\n"
     row = AuditRow.objects.first()
-    assert (row.action, row.outcome) == ("take key out of snapshot", "done")
+    assert (row.action, row.outcome) == ("restore key from snapshot", "done")
     assert "txn" in row.command
     assert (
         browser.post(f"{base_url}?file=x.db&key={deleted.decode()}", {"base": 0}).status_code == 302

@@ -11,7 +11,7 @@ from django.urls import reverse
 
 from console.models import AuditRow
 from console.pages.leases import views
-from console.web.key_urls import BadAddress
+from console.web.key_urls import InvalidInput
 from kvserver.proto import rpc_pb2
 from tests.console.support.pages import counts, errors, numbers, rows, states, toast, words
 from tests.console.support.store import CALL_SECONDS_MAX, Store
@@ -77,7 +77,7 @@ def test_lease_page_explains_that_the_lease_does_not_exist(as_viewer, lease) -> 
 
 @pytest.mark.parametrize("text", ["", "x", "0x1", "1" * 17, "ffffffffffffffff", "١", "1_0", "+1"])
 def test_invalid_lease_id_is_rejected(text: str) -> None:
-    with pytest.raises(BadAddress):
+    with pytest.raises(InvalidInput):
         views.lease_id(text)
 
 
