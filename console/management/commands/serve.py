@@ -178,7 +178,11 @@ class Command(BaseCommand):
                 ("--peer-port", HOST, member.peer_port),
             ]
         for flag, host, port in wanted:
-            if taken(host, port):
+            try:
+                is_taken = taken(host, port)
+            except OSError as error:
+                raise CommandError(f"Can't listen on {host}:{port}: {error.strerror}") from None
+            if is_taken:
                 option = f'ARGS="{flag} PORT"' if "MAKELEVEL" in os.environ else flag
                 raise CommandError(
                     f"{host}:{port} is in use by another program. Stop it, or choose another"

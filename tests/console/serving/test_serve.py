@@ -235,9 +235,10 @@ def test_port_in_use_is_reported(tmp_path: Path) -> None:
         (["--no-member"], "--no-member needs --endpoints"),
         (["--endpoints=http://h:1"], "--endpoints requires --no-member"),
         (["--no-member", "--endpoints=ftp://h"], "use http:// or https://"),
+        (["--console-host=192.0.2.1"], "Can't listen on 192.0.2.1:"),
     ],
 )
-def test_serve_rejects_contradictory_options_with_an_explanation(
+def test_serve_rejects_unusable_options_with_an_explanation(
     tmp_path: Path, flags, message: str
 ) -> None:
     process = ServeProcess(tmp_path / "data", flags=flags)
