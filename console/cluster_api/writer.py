@@ -166,7 +166,8 @@ class Writer(Reader):
 
 
 def _is_deletion(txn: Txn) -> bool:
-    """Whether a transaction only deletes keys, and only if they haven't changed."""
+    """Whether a transaction is a deletion: it deletes keys on success and reads keys on failure.
+    Its compares, if any, check that keys haven't changed."""
     return (
         all(guard.target == "mod" and guard.sign in ("=", "<") for guard in txn.guards)
         and all(isinstance(operation, Delete) for operation in txn.then)

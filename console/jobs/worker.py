@@ -77,8 +77,8 @@ class Busy(Exception):
 
 
 def create(request: Any, kind: str, steps: list[JobStep], **fields: Any) -> Job:
-    """Create a job for the cluster, account and address of a request. Raises `Busy` if a
-    conflicting job is running on the cluster."""
+    """Create a job on the request's cluster, and record the user's account and IP address. Raises
+    `Busy` if a conflicting job is running on the cluster."""
     address = client_address(request)
     return create_for(request.cluster, request.user, kind, steps, address=address, **fields)
 

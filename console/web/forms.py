@@ -69,8 +69,7 @@ class Form(forms.Form):
 
     def cleaned_or_raise(self) -> dict[str, Any]:
         """Validate the form and return its cleaned values. Raises InvalidInput if it is invalid.
-        Use
-        this for forms that have no visible fields on which to show errors."""
+        Use this for forms that have no visible fields on which to show errors."""
         if not self.is_valid():
             raise InvalidInput("the form is incomplete. Reload the page and try again")
         return self.cleaned_data

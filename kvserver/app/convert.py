@@ -313,10 +313,8 @@ def _import(
 def _refuse_log_of_other_cluster(image: Image, point: StartingPoint) -> None:
     """Raise `FatalError` if the WAL belongs to another cluster than the database.
 
-    The WAL is accepted if it mentions any member that is also
-
-    - in the database's member table, or
-    - in the snapshot file, because that table may be outdated before etcd 3.6.
+    The WAL is accepted if it mentions a member from the database's member table or from the
+    snapshot file. That file is checked too, because the table may be outdated before etcd 3.6.
 
     Looking only for the WAL's owner would refuse a new member, which isn't in its own database
     until it has caught up."""

@@ -101,8 +101,8 @@ class MemberServer:
     # -- building
 
     def _remove_new_directories(self, new_directories: list[str]) -> None:
-        """Remove the directories that this start created before it refused to create a cluster. A
-        later restore would refuse to write into existing directories."""
+        """Remove the newly created directories after the member has refused to create a cluster.
+        Otherwise a later restore would refuse to write into them."""
         with suppress(OSError):
             if self._layout.member in new_directories:
                 self._fs.remove_tree(self._layout.member)

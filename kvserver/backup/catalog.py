@@ -472,8 +472,9 @@ class Catalog:
             if timeline < newest.timeline and format.cluster_of(series.name) == newest.cluster_id:
                 raise NotRestorable(
                     f"timeline {timeline} has no usable snapshot, and timeline {newest.timeline} "
-                    f"may lack its data: choose the latter with --timeline {newest.timeline}, or "
-                    f"remove timeline {timeline} with `kvctl backup delete`"
+                    f"may lack data that timeline {timeline} had. To continue anyway, add "
+                    f"--timeline {newest.timeline}, or remove timeline {timeline} with "
+                    "`kvctl backup delete`"
                 )
         return newest.at_revision(newest.last_revision)
 

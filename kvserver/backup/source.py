@@ -3,7 +3,7 @@
 - Snapshots, which are checked after the download.
 - Changes, from a watch of all keys.
 - *Samples*: readings of the cluster's revision, Raft position and auth revision. The backup uses
-  them to give changes their times, and to notice that the cluster was restored.
+  them to timestamp the changes, and to notice that the cluster was restored.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ HASH_SECONDS = 120.0
 
 
 class Source:
-    """The cluster that is backed up, and the clock that gives its changes their times. The client's
+    """The cluster that is backed up, and the clock that timestamps its changes. The client's
     user needs the root role. Methods raise `CallFailed`, and any thread may call them."""
 
     def __init__(
@@ -113,6 +113,7 @@ class Source:
             compacted = bisect_left(range(header.revision), True, lo=oldest, key=self._is_readable)
         auth = users.read_version(client)
         # A load balancer may send this call to a member that hasn't reached `header.revision`.
+        # So `surplus_max` uses the lower of the two revisions.
         status = client.status()
         if any("CORRUPT" in text for text in status.errors):
             raise BackupError(
@@ -127,8 +128,9 @@ class Source:
             clock_offset=clock_offset,
             compact_revision=compacted,
             auth=auth,
-            # The surplus is the Raft index minus the revision. Writes continue between the calls,
-            # so only its bounds are known.
+            # The surplus is the Raft index minus the revision. Each revision needs a Raft entry, so
+            # a falling surplus indicates a restore. Writes continue between the calls, so only the
+            # bounds of the surplus are known.
             surplus_min=status.raftIndex - client.revision(),
             surplus_max=status.raftIndex - min(header.revision, status.header.revision),
         )

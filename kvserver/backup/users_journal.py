@@ -24,8 +24,8 @@ from kvserver.backup.users import NO_USERS, AuthVersion, Users
 
 
 class UsersJournal:
-    """The changes and copies of one series' users. A `SeriesWriter` owns the journal, and stores
-    its files."""
+    """Records when the cluster's users and roles change during one series, and keeps copies of
+    them. A `SeriesWriter` owns the journal, and stores its files."""
 
     def __init__(self, series: str, version: AuthVersion, since: Point, until: Point) -> None:
         self.unstored: deque[tuple[UsersFile, Users]] = deque()
@@ -63,8 +63,8 @@ class UsersJournal:
         self._change(UsersState(self.state.series, self.generation, version), since, until)
 
     def note_denial(self, since: Point) -> None:
-        """Record that the cluster has denied the backup access. From `since` on, authentication
-        counts as enabled, and the users as unknown."""
+        """Record that the backup was denied access to the cluster. From `since` on, assume that
+        authentication is enabled and that the users are unknown."""
         self.generation += 1
         before = Point(since.revision, since.time_ms - 1)
         self.note_change(self.state.version._replace(is_enabled=True), before, before)

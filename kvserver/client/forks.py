@@ -39,7 +39,8 @@ class Forkable(Protocol):
         """Begin to stop the client's threads and channels. Return False if the client is in use."""
 
     def begin_in_child(self) -> object:
-        """Replace the channels and shared parts of the parent process, and return the old ones."""
+        """In a forked child, replace the inherited channels and the objects that use them. Return
+        the inherited objects, which the caller must keep."""
 
 
 is_grpc_usable = True

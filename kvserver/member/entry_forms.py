@@ -102,8 +102,8 @@ class EntryForms:
         """Return the oldest etcd version that any member currently runs. The caller must first
         refresh the reported versions in `servers`.
 
-        The cluster version isn't precise enough, because all members may run newer releases. It
-        could lead to v2 requests, on which etcd 3.7 fails.
+        The cluster version can be older than every member's release. Choosing an entry's form by
+        the cluster version could therefore produce a v2 request, on which etcd 3.7 fails.
 
         An unreachable member is assumed to run the cluster version. If there is no cluster version
         yet, unreachable members are ignored."""
@@ -117,8 +117,8 @@ class EntryForms:
         return max(oldest, version)
 
     def _guaranteed_version(self) -> Version:
-        """Return a lower bound for the etcd versions of all members. The bound holds even if their
-        last reported versions are outdated."""
+        """Return the cluster version, which all members support even if their reports are outdated.
+        If there is no cluster version yet, return the oldest running version."""
         running = self._oldest_running_version()
         version = self.cluster_version
         return running if version == UNDECIDED else version

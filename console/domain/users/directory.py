@@ -66,9 +66,9 @@ class EtcdRole:
     def permission_surviving_grant(self, new: Permission) -> Permission | None:
         """Return an old permission that granting `new` would fail to replace, or None.
 
-        A grant replaces only the first permission with the same key (spec/auth.md §3). So a later
-        permission on the same range remains. It is returned only if it allows something that `new`
-        doesn't."""
+        A grant replaces only the first permission with the same start key (spec/auth.md §3). So a
+        later permission on the same range remains. It is returned only if it allows something that
+        `new` doesn't."""
         later = [held for held in self.permissions if held.key == new.key][1:]
         same = (held for held in later if held.range_end == new.range_end)
         return next((held for held in same if set(held.rights) - set(new.rights)), None)

@@ -80,7 +80,7 @@ def write_unknown(name: str, value: Json) -> bytes:
 def _write(number: int, value: Json) -> bytes:
     match value:
         case bool() | None | float():
-            raise ObjectError("expected a number, a string or an object")
+            raise ObjectError("expected an integer, a string or an object")
         case int():
             return write_field(number, VARINT, value)
         case str():
@@ -94,4 +94,4 @@ def _write(number: int, value: Json) -> bytes:
         case dict():
             inner = b"".join(write_unknown(name, value[name]) for name in value)
             return write_field(number, BYTES, inner)
-    raise ObjectError("expected a number, a string or an object")
+    raise ObjectError("a list must not contain another list")

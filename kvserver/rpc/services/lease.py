@@ -55,7 +55,7 @@ check can take milliseconds if each key has a separate permission."""
 FORWARDS_PER_STREAM_MAX: Final = 16
 FORWARDS_AHEAD_MAX: Final = 64
 """A follower can forward a keep-alive before the earlier keep-alives of its stream are answered.
-This limits the number of such keep-alives, for all streams together."""
+This is the maximum number of such keep-alives, for all streams together."""
 LISTED_PER_STEP: Final = 500
 LISTED_LEASE_BYTES: Final = 12
 """The size of one lease in the list of all leases."""
@@ -373,8 +373,8 @@ class LeaseService:
         """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
         lease doesn't exist. Return None if this member isn't sure that it is the leader. Raises
         `RequestError`, for example if a wait for the other members times out."""
-        # Wait for a pending revocation of the lease, because another member may already have
-        # applied it.
+        # Wait for a pending revocation of the lease, because a follower can commit and apply it
+        # before the leader does.
         if self._may_be_committed(Kind.LEASE_REVOKE, lease_id, self._node.committed):
             with suppress(errors.RequestError):
                 await self._wait_until_applied()

@@ -140,7 +140,9 @@ class Importer:
             # The backend shortens a key that is too long for LMDB. That works only if the value
             # contains the full key, as the record of a user or role does.
             if full_name(stored_key(key), value) != key:
-                raise ImageError(f"{table} holds a key of {len(key)} bytes, which is too long")
+                raise ImageError(
+                    f"the table {table} holds a key of {len(key)} bytes, which is too long"
+                )
             _check_row(table, key, value)
             self._backend.put(table, key, value)
 

@@ -3,7 +3,7 @@
 A continuous backup stores snapshots and the changes between them. This module uses these terms:
 
 - A *moment* is one state that the backup can restore, chosen by its time or its revision.
-- A *period* is a snapshot and the changes that were recorded after it without a missing revision.
+- A *period* is one or more snapshots, and the changes that were recorded after them.
 - A *gap* is a time during which the cluster changed, but the backup wasn't recording.
 - A *timeline* is one history of the data. A new timeline begins if the cluster may have lost data.
 - The *catalog* lists the periods that a backup contains.
@@ -132,7 +132,8 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
         catalog = catalog.of_timeline(timeline)
     try:
         moment = catalog.find(time=time, revision=revision)
-        # The user must choose a later timeline explicitly, because it may follow a loss of data.
+        # `candidates` has one period for each timeline that the user can choose. All but the first
+        # need --timeline, because they may follow a loss of data.
         later_timelines = [period.timeline for period in catalog.candidates[1:]]
         if moment.period.timeline in later_timelines:
             raise SeveralTimelines("the backup has", catalog.candidates)

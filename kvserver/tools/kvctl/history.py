@@ -293,7 +293,8 @@ def undelete(
     restored = write_if_unmodified(connection, changes)
     if restored < len(changes):
         raise CommandFailed(
-            f"restored {restored} of {len(changes)} keys, then stopped because a key exists again. "
-            "Nothing was overwritten; run undelete again for the rest"
+            f"restored {restored} of {len(changes)} keys, then stopped because another client "
+            "recreated one of the remaining keys. Nothing was overwritten; run undelete again for "
+            "the rest"
         )
     print(f"restored {restored} {'key' if restored == 1 else 'keys'}")

@@ -276,9 +276,7 @@ def bump_of(revisions: int, *, is_marked: bool) -> Bump | None:
     """Validate `--bump-revision` and `--mark-compacted`. Return how far a restore raises the
     revision, or None if it doesn't. Raises `CommandFailed` for invalid options."""
     if bool(revisions) != is_marked:
-        raise CommandFailed(
-            "--mark-compacted required if --bump-revision is set, and the other way round"
-        )
+        raise CommandFailed("--bump-revision and --mark-compacted must be used together")
     if not 0 <= revisions <= BUMP_MAX:
         raise CommandFailed(f"--bump-revision must be between 1 and {BUMP_MAX}")
     return FixedBump(revisions) if revisions else None
