@@ -423,7 +423,7 @@ class _Holder:
         assert session
         deadline = deadline_in(seconds)
         try:
-            loss = None if await session.is_still_held(deadline) else LOST
+            loss = None if await session.check_before_release(deadline) else LOST
         except CallFailed as failure:
             loss = f"may be lost: its key couldn't be checked at the release ({failure.reason})"
         except BaseException:

@@ -129,6 +129,7 @@ class Session:
         """For a waiter: whether a read of the lock's keys is running or was interrupted."""
         self.is_held = False
         self.released_at: float | None = None
+        """The monotonic time at which the release began; None until then."""
         self.was_lease_missing = False
         """Whether the revocation has shown that the lease had already ended."""
         self._revocations = 0
@@ -156,13 +157,16 @@ class Session:
             await self.ended.wait(min(deadline, self.expires_at))
         return self.is_lost
 
-    async def is_still_held(self, deadline: float) -> bool:
-        """Whether the session isn't lost and, for a lock, its key still exists in the cluster.
-        Raises `CallFailed` if the cluster hasn't answered at the deadline."""
+    async def check_before_release(self, deadline: float) -> bool:
+        """Return whether the session isn't lost and, for a lock, its key still exists. Raises
+        `CallFailed` if the cluster hasn't answered at the deadline. The caller must then call
+        `release` in any case."""
         if self.is_lost:
             return False
         if not self.key or sys.is_finalizing():
             return True
+        # The check counts as part of the release, so that the client's `close` waits for both.
+        self.released_at = monotonic()
         response = await repeat(self._client, lambda client: client.txn([self.guard]), deadline)
         return response.succeeded
 
@@ -375,10 +379,10 @@ class Keeper(Background):
         if any(not session.is_lost for session in self._sessions()):
             await sleep(CANCEL_SECONDS)
         for session in [session for session in self._sessions() if not session.is_lost]:
-            if session.is_held:
-                log.warning("The lease %x wasn't released, and stays until it expires", session.id)
-            else:
+            if not session.is_held:
                 session.abandon()
+            elif session.released_at is None:
+                log.warning("The lease %x wasn't released, and stays until it expires", session.id)
         for session in self._sessions():
             if session.released_at is not None:
                 await session.revoked.wait(session.released_at + seconds)

@@ -34,7 +34,7 @@ from kvserver.client.concurrency import STARTING_SESSIONS_MAX
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.semaphores import Semaphores
-from kvserver.client.sessions import Keeper, Session
+from kvserver.client.sessions import CANCEL_SECONDS, Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnResponse
@@ -756,6 +756,29 @@ async def test_close_ends_waiters_and_cancelled_holders_but_no_running_block(
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_close_waits_for_a_cancelled_holder_whose_last_check_is_slow(
+    member: Member, other: Client, name: str, monkeypatch, caplog
+) -> None:
+    async def hold() -> None:
+        async with etcd.lock(name, ttl_seconds=600):
+            is_held.set()
+            await asyncio.Event().wait()
+
+    async def slow_txn(*arguments: Any) -> TxnResponse:
+        await asyncio.sleep(10 * CANCEL_SECONDS)
+        return TxnResponse(succeeded=True)
+
+    is_held = asyncio.Event()
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        holder = asyncio.create_task(hold())
+        await is_held.wait()
+        monkeypatch.setattr(KeyCalls, "txn", slow_txn)
+        holder.cancel()
+    await asyncio.gather(holder, return_exceptions=True)
+    assert queue_length(other, name) == 0
+    assert "wasn't released" not in caplog.text
 
 
 def test_thread_of_a_pool_waits_for_the_open_block_of_another_request(other: Client, name: str):
