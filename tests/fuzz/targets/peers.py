@@ -131,7 +131,7 @@ class Peers:
     async def post_message(self) -> None:
         await self.member.post("/raft", self.encoded(self.message()))
 
-    async def stream_message_count(self) -> None:
+    async def stream_messages(self) -> None:
         choose, name = self.choose, self.choose.one_of((b"message", b"msgapp"))
         if name not in self.streams:
             return
@@ -200,9 +200,7 @@ async def run(choose: Choices, directory: Path) -> None:
             member.node.campaign()
             assert await until(lambda: "client:0" in virtual_loop().listeners, 5)
             peers.choose, peers.following = choose, peers.ids[: choose.below(3)]
-            steps = (
-                [peers.post_message] * 4 + [peers.stream_message_count] * 3 + [peers.use_http_api]
-            )
+            steps = [peers.post_message] * 4 + [peers.stream_messages] * 3 + [peers.use_http_api]
             steps += [peers.post_snapshot, peers.post_rows]
             steps += [peers.change_leader, peers.act_as_client, peers.wait]
             for _ in choose.up_to(50):
