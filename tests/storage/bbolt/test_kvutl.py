@@ -397,8 +397,8 @@ def test_restore_with_bump_revision_raises_the_revision_and_schedules_a_compacti
     """--bump-revision and --mark-compacted require each other (spec/bbolt.md R5)."""
     file = saved(workdir, {"key": RECORDS, "meta": [(b"finishedCompactRev", revision(2))]})
     restore = ("snapshot", "restore", file, "--data-dir", "d")
-    assert "required" in refused(capsys, *restore, "--bump-revision", "9")
-    assert "required" in refused(capsys, *restore, "--mark-compacted")
+    assert "used together" in refused(capsys, *restore, "--bump-revision", "9")
+    assert "used together" in refused(capsys, *restore, "--mark-compacted")
     assert "between" in refused(capsys, *restore, "--mark-compacted", "--bump-revision", "-9")
     assert run([*restore, "--bump-revision", "1000", "--mark-compacted"]) == 0
     found = restored_tables("d")
