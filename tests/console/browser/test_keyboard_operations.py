@@ -218,7 +218,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
         keys.link("Change addresses")
         keys.field("Peer addresses", peer)
         keys.button("Preview")
-        keys.button("Change m4")
+        keys.confirm("Change m4")
         expect_success(page, peer)
         for name in ("m4", "m0"):
             keys.link(name, exact=True)
@@ -417,7 +417,7 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     expect_state(page, "allowed")
     access_tab(keys, "Check access")
     expect_state(page, "auth-off")
-    keys.go("s", "Access")
+    access_tab(keys, "Users")
     keys.link("amy", exact=True, within=page.locator(".matrix tbody"))
     keys.link("Set password")
     keys.labelled("Password", PASSWORD + "!", exact=True)
