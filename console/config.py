@@ -1,5 +1,6 @@
 """The console's environment variables, and the functions with which settings.py parses them."""
 
+import hashlib
 import logging
 import math
 import os
@@ -205,6 +206,13 @@ def read_or_random(path: Path) -> str:
         return path.read_text(encoding="ascii").strip()
     except FileNotFoundError:
         return secrets.token_urlsafe(64)
+
+
+def cookie_name(purpose: str, secret_key: str) -> str:
+    """Return the name of a cookie of the console that has `secret_key`. Each console needs separate
+    names, because browsers share cookies between the ports of a host."""
+    suffix = hashlib.sha256(f"cookie names {secret_key}".encode()).hexdigest()[:8]
+    return f"keydeck_{purpose}_{suffix}"
 
 
 def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:

@@ -4,11 +4,11 @@ Importing this module writes nothing and starts nothing. The keys for sessions a
 files, never in the database; `serving/data_directory.py` creates these files.
 """
 
-import hashlib
 from pathlib import Path
 
 from console.config import (
     base_path,
+    cookie_name,
     database_from_url,
     flag,
     listed,
@@ -131,14 +131,12 @@ OIDC_GROUPS_CLAIM = text("KEYDECK_OIDC_GROUPS_CLAIM")
 OIDC_NAME = text("KEYDECK_OIDC_NAME")
 OIDC_ROLES = parse_roles(text("KEYDECK_OIDC_ROLES"))
 
-# Browsers share cookies between the ports of a host, so each console needs its own names.
-COOKIE_SUFFIX = hashlib.sha256(f"cookie names {SECRET_KEY}".encode()).hexdigest()[:8]
 # A session ends this long after sign-in.
 SESSION_COOKIE_AGE = int(positive_number("KEYDECK_SESSION_HOURS") * 3600)
-SESSION_COOKIE_NAME = f"keydeck_session_{COOKIE_SUFFIX}"
+SESSION_COOKIE_NAME = cookie_name("session", SECRET_KEY)
 SESSION_COOKIE_SAMESITE = "Lax"
 SESSION_COOKIE_SECURE = HTTPS
-CSRF_COOKIE_NAME = f"keydeck_csrf_{COOKIE_SUFFIX}"
+CSRF_COOKIE_NAME = cookie_name("csrf", SECRET_KEY)
 CSRF_COOKIE_HTTPONLY = True
 CSRF_COOKIE_SAMESITE = "Lax"
 CSRF_COOKIE_SECURE = HTTPS

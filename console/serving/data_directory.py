@@ -23,7 +23,7 @@ from pathlib import Path
 from django.conf import settings
 from django.core.management import CommandError
 
-from console.config import read_or_random
+from console.config import cookie_name, read_or_random
 from console.encryption import create_key, write_secret
 
 
@@ -43,6 +43,8 @@ def create_files(data_dir: Path, console_dir: Path) -> None:
     if not os.environ.get("KEYDECK_SECRET_KEY"):
         # Another process may have created the file since this one read its settings.
         settings.SECRET_KEY = read_or_random(settings.SECRET_KEY_FILE)
+        settings.SESSION_COOKIE_NAME = cookie_name("session", settings.SECRET_KEY)
+        settings.CSRF_COOKIE_NAME = cookie_name("csrf", settings.SECRET_KEY)
     _find_place_for_temporary_files(console_dir / "tmp")
 
 

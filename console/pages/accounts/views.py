@@ -18,6 +18,7 @@ from django.utils import timezone
 from console.audit_log import Outcome, client_address, note
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import recall
+from console.config import cookie_name
 from console.models import Account, Cluster
 from console.pages.accounts.forms import PasswordForm, SignInForm, ThemeForm
 from console.web import sign_in_attempts
@@ -141,4 +142,4 @@ def _remember_browser(response: HttpResponse, username: str) -> None:
 
 def _browser_cookie_name(username: str) -> str:
     digest = hashlib.sha256(username.encode()).hexdigest()[:16]
-    return f"keydeck_known_{digest}_{settings.COOKIE_SUFFIX}"
+    return cookie_name(f"known_{digest}", settings.SECRET_KEY)

@@ -84,6 +84,25 @@ def test_consoles_have_separate_cookies_and_can_be_imported_in_an_event_loop(
     assert settings.SESSION_COOKIE_NAME not in output and settings.CSRF_COOKIE_NAME not in output
 
 
+def test_process_that_adopts_another_secret_key_also_adopts_its_cookie_names(
+    settings, tmp_path: Path, monkeypatch
+) -> None:
+    """Two processes that start together each draw a key, but only one of them stores its key."""
+    monkeypatch.setenv("KEYDECK_DATA_DIR", str(tmp_path))
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "console.settings")
+    script = """if True:
+        import sys
+        from console.serving.data_directory import create_files, settings
+        settings.CONSOLE_DIR.mkdir()
+        settings.SECRET_KEY_FILE.write_text(sys.argv[1])
+        create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
+        print(settings.SESSION_COOKIE_NAME, settings.CSRF_COOKIE_NAME)
+    """
+    command = [sys.executable, "-c", script, settings.SECRET_KEY]
+    names = subprocess.check_output(command, cwd=REPOSITORY, text=True).split()
+    assert names == [settings.SESSION_COOKIE_NAME, settings.CSRF_COOKIE_NAME]
+
+
 def test_djangos_test_command_names_make_test(monkeypatch) -> None:
     monkeypatch.setattr(sys, "argv", ["manage.py", "test"])
     with pytest.raises(SystemExit, match="make test"):
