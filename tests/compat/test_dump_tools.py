@@ -166,7 +166,7 @@ def test_database_copy_compacted_by_kvutl_keeps_the_key_history(
     assert "gain=" in printed("compact", "-o", copy, etcd_directory)
     assert printed("hashkv", copy) == printed("hashkv", etcd_directory)
     code, _, error = kvutl("compact", "-o", copy, etcd_directory)
-    assert (code, error) == (1, f"Error: {copy} exists already\n")
+    assert (code, error) == (1, f"Error: {copy} exists already: choose another output path\n")
 
 
 def test_kvutl_prints_the_keys_and_values_of_buckets(etcd_directory: Path) -> None:
