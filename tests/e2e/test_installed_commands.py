@@ -224,8 +224,10 @@ def test_maintenance_and_diagnosis(shell: Shell) -> None:
 def test_load_checks(shell: Shell) -> None:
     shell.serve("data")
     perf = shell.start("kvctl check perf")  # takes a minute, and fails if this machine is slow
-    shell.run("kvctl check datascale", "^PASS: Approximate system memory used")
+    datascale = shell.start("kvctl check datascale")
     perf.wait(PERF_SECONDS + SECONDS_MAX)
+    datascale.expect_success()
+    datascale.find("^PASS: Approximate system memory used")
     perf.find(r"\A(PASS|FAIL): Throughput .*\n.*Slowest request .*\n.*Stddev .*\n(PASS|FAIL)$")
 
 
