@@ -6,7 +6,7 @@ stored: every member verifies them with the shared keys."""
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64decode
+from base64 import b64decode
 from collections.abc import Callable
 from typing import Any
 
@@ -90,7 +90,9 @@ class JwtTokens:
             # Verify the signature first. PyJWT parses a token before it verifies it, so a large
             # forged token would block the event loop.
             signed, _, signature = token.encode().rpartition(b".")
-            signature = urlsafe_b64decode(signature + b"=" * (-len(signature) % 4))
+            # Since Python 3.15, `urlsafe_b64decode` prints a warning for some malformed tokens.
+            signature = signature.replace(b"-", b"+").replace(b"_", b"/")
+            signature = b64decode(signature + b"=" * (-len(signature) % 4))
             algorithm = jwt.get_algorithm_by_name(self._method)
             if not algorithm.verify(signed, self._verify_key, signature):
                 raise errors.InvalidAuthToken

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -100,19 +99,25 @@ def test_member_outlives_the_thread_that_started_it() -> None:
         assert local_keys(member) == [b"k"]
 
 
+def is_running(pid: str) -> bool:
+    """Whether a process exists and isn't a zombie, whose command line is empty."""
+    try:
+        return bool(Path("/proc", pid, "cmdline").read_bytes())
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def test_members_and_their_data_are_gone_after_their_parent_was_killed() -> None:
     command = [sys.executable, "-c", RUN_UNTIL_KILLED]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, process_group=0) as parent:
         assert parent.stdout is not None
         *pids, data = parent.stdout.readline().split(maxsplit=2)
-        members = [os.pidfd_open(int(pid)) for pid in pids]
+        assert all(map(is_running, pids))
         data_dir = Path(data.strip())
         assert data_dir.is_dir()
         os.killpg(parent.pid, signal.SIGKILL)
-        for member in members:
-            assert select.select([member], [], [], SECONDS_MAX)[0], "a member is still running"
-            os.close(member)
+        wait_until(lambda: not any(map(is_running, pids)), SECONDS_MAX, "the members have ended")
     wait_until(lambda: not data_dir.parent.parent.exists(), SECONDS_MAX, "the data is removed")
 
 

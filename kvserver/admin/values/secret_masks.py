@@ -163,7 +163,8 @@ def _unpacked(value: bytes) -> bytes:
         if value.startswith(b"\x1f\x8b"):
             return zlib.decompressobj(wbits=31).decompress(value, UNPACKED_BYTES_MAX)
         if _BASE64.fullmatch(value):
-            return base64.urlsafe_b64decode(value + b"==")
+            standard = value.replace(b"-", b"+").replace(b"_", b"/")  # it may be URL-safe base64
+            return base64.b64decode(standard + b"==")
     return b""
 
 

@@ -42,7 +42,7 @@ def test_synced_write_falls_back_to_fdatasync_without_rwf_dsync(
     """Some Python builds lack `os.RWF_DSYNC`, e.g. conda-forge's, which is built for an old
     glibc."""
     synced = []
-    monkeypatch.delattr(os, "RWF_DSYNC")
+    monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
     monkeypatch.setattr(os, "fdatasync", synced.append)
     fs = RealFileSystem()
     handle = fs.create(path)
