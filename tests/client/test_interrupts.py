@@ -46,7 +46,11 @@ class Interrupter:
         finally:
             sys.setprofile(None)
 
-    def _interrupt(self, frame: Any, event: str, _: object) -> None:
+    def _interrupt(self, frame: Any, event: str, function: Any) -> None:
+        # Python 3.15 reports the return of a lock's `__enter__`, but runs no signal handler until
+        # the `with` block has begun. An exception here would leave the lock held.
+        if event == "c_return" and function.__name__ == "__enter__":
+            return
         place = frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti
         is_new = frame.f_code.co_filename.startswith(FOLDER) and place not in self.places
         if is_new and event in ("call", "c_return"):
