@@ -10,6 +10,7 @@ import socket
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -193,24 +194,27 @@ async def test_multi_part_response_is_sent_by_a_thread(monkeypatch: pytest.Monke
         await client.close()
 
 
-@pytest.mark.parametrize("resource", ["os.dup", "threading.Thread.start"])
+@pytest.mark.parametrize("resource", ["thread", "file descriptor"])
 async def test_event_loop_sends_the_data_itself_if_no_thread_or_file_descriptor_is_available(
     monkeypatch: pytest.MonkeyPatch, resource: str
 ) -> None:
-    def fails(*_: object) -> None:
-        raise (
-            OSError(errno.EMFILE, "none left")
-            if resource == "os.dup"
-            else RuntimeError("none left")
-        )
+    """The failure is limited to one module, because other threads run in the test's process."""
+    module = Mock()
+    if resource == "thread":
+        failing_call = module.Thread.return_value.start
+        failing_call.side_effect = RuntimeError("none left")
+        monkeypatch.setattr("kvserver.transport.sending_threads.threading", module)
+    else:
+        failing_call = module.dup
+        failing_call.side_effect = OSError(errno.EMFILE, "none left")
+        monkeypatch.setattr("kvserver.transport.sending_threads.os", module)
 
     async with running() as run:
         run.service.chunks, run.service.chunk = 2, CHUNK
         client = await RawClient.connect(run.port, HELLO)
-        with monkeypatch.context() as patched:
-            patched.setattr(resource, fails)
-            client.send(opened(1))
-            assert (await client.answered(1))["grpc-status"] == "0"
+        client.send(opened(1))
+        assert (await client.answered(1))["grpc-status"] == "0"
+        assert failing_call.called
         data = b"".join(f.payload for f in client.frames if f.kind == frames.DATA)
         assert data == 2 * message(CHUNK)
         await client.close()
