@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.robustness.verdict import Verdict, judge
 
+HISTORIES_MAX = 10
+
 CHECKED = "Linearization success\nWatch validation success\nSerializable validation success\n"
 SLOW = "    traffic.go:183: Requiring minimal 100.0 qps before failpoint injection, got 61.2 qps\n"
 STUCK_PROXY = (
@@ -74,7 +76,10 @@ def test_the_suite_accepts_one_history_of_each_scenario(tmp_path: Path) -> None:
 
 @pytest.mark.system("chaos")
 def test_the_suite_rejects_stale_reads(tmp_path: Path) -> None:
-    run = robustness(tmp_path, "--runs=3", "--plant=stale_reads")
+    for count in range(1, HISTORIES_MAX + 1):  # the suite can't judge every history
+        run = robustness(tmp_path, f"--runs={count}", "--resume", "--plant=stale_reads")
+        if "INVALID (" in run.stdout:
+            break
     assert run.returncode == 1
     assert "INVALID (linearization: Failure" in run.stdout, run.stdout + run.stderr
     assert list(tmp_path.glob("history-*/report/*/*/client-*/operations.json"))

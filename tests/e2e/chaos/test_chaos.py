@@ -121,7 +121,11 @@ def test_simulated_power_loss_exposes_acknowledged_writes_that_were_not_synced(
         missing("loop devices and ext4", "run `make test-system` as root")
     members, flags = planted("early_durability"), ("--self-repair=false",)
     with chaos_cluster(tmp_path, 3, keydeck=members, flags=flags, has_disks=True) as cluster:
-        result = Rounds(cluster, seed=1).run([at(0.2, PowerLoss("all"), 0.3)], 0)
+        rounds = Rounds(cluster, seed=1)
+        for number in range(ROUNDS_MAX):  # the power has to fail while a write isn't synced
+            result = rounds.run([at(0.2, PowerLoss("all"), 0.3)], number)
+            if result.violations:
+                break
     found = "\n".join(result.violations)
     # Whether the members start depends on how far the database was ahead of the log.
     losses = "acknowledged puts were lost", "write is not in the log", "but the log ends at"
