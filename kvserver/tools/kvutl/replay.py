@@ -77,6 +77,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     except (WalDamaged, FileNotFoundError) as error:
         problem = str(error).split(". ")[0]  # drop the advice after the first sentence
     contents = reader.contents
+    if contents.entries and contents.entries[0].term < term:
+        contents.entries.clear()  # a later leader's snapshot has replaced them
     record = read_record(fs, layout.member) if contents.metadata else None
     if record:
         check_and_adopt_wal_ids(record, contents.metadata)

@@ -23,6 +23,7 @@ from kvserver import guides
 from kvserver.app.bootstrap import map_bytes
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import kv_pb2
+from kvserver.raft.types import EntryType
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.backend.intact_rows import IntactRows, read_intact_rows
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -181,19 +182,17 @@ def _describe_row(table: str, key: bytes, value: bytes) -> str:
 
 
 def _replay_log(log: IntactLog, backend: Backend) -> Iterator[str]:
-    """Apply the committed entries, and yield messages that describe the lost data."""
+    """Apply the whole log, and yield messages that describe the lost data.
+
+    Like a new leader, this keeps the entries that aren't known to be committed. They may have been
+    acknowledged, because a member stores the commit index later than the entries."""
     replay = Replay(backend)
-    replay.apply([entry for entry in log.entries if entry.index <= log.commit])
-    uncommitted = [entry for entry in log.entries if entry.index > log.commit]
+    replay.apply(log.entries)
     voters = {member.id for member in replay.state.membership.members() if not member.is_learner}
-    if len(voters) <= 1:
-        replay.apply(uncommitted)  # the only voter commits an entry by writing it
-    elif any(entry.data for entry in uncommitted):
-        yield (
-            f"The last {len(uncommitted)} entries of the log are left out: "
-            "they may not be committed"
-        )
-    is_in_every_quorum = log.member_id in voters and len(voters) <= 2
+    are_voters_committed = all(
+        entry.type == EntryType.NORMAL for entry in log.entries if entry.index > log.commit
+    )
+    is_in_every_quorum = are_voters_committed and log.member_id in voters and len(voters) <= 2
     if log.problem or not is_in_every_quorum:
         reason = log.problem or "the other members may have continued without this one"
         yield f"Writes after revision {replay.state.store.revision} may be lost: {reason}"

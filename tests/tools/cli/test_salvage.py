@@ -12,15 +12,19 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from kvserver.app.bootstrap import NewCluster, recover
+from kvserver.apply.command import Kind, encode_command
 from kvserver.errors import FatalError
+from kvserver.membership import member_id
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.raft.codec import encode_conf_change
+from kvserver.raft.types import ConfChange, ConfChangeType, Entry, EntryType
 from kvserver.storage.backend.check import check_file
 from kvserver.storage.backend.file_lock import write_lock
 from kvserver.storage.datadir import DataDir, prepare
@@ -30,6 +34,8 @@ from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
 from kvserver.tools.kvutl.main import run as kvutl
+from kvserver.tools.kvutl.replay import read_intact_log
+from kvserver.wire.internal_request import RequestHeaderEncoder
 from tests.support.members.in_process import Member, running
 from tests.support.storage.damage import KINDS, damage_file
 from tests.support.storage.database_files import (
@@ -43,6 +49,12 @@ from tests.support.storage.database_files import (
 DATABASE = "member/snap/db"
 FLUSHED = {b"k%02d" % number: b"value %02d" % number + bytes(500) for number in range(30)}
 LOGGED = {b"late": b"only in the log", b"last": b"the last write"}
+UNCOMMITTED_PUT = Entry(
+    4,
+    1,
+    EntryType.NORMAL,
+    encode_command(Kind.PUT, rpc.PutRequest(key=b"uncommitted"), RequestHeaderEncoder().encode(1)),
+)
 Capture = pytest.CaptureFixture[str]
 
 
@@ -290,14 +302,40 @@ async def test_salvage_needs_the_wal_directory_of_the_last_run(
     assert "may be lost" in capsys.readouterr().out
 
 
-async def test_one_of_several_voters_may_lack_writes(
-    originals: Path, tmp_path: Path, capsys: Capture
-) -> None:
+def one_of_three_voters(originals: Path, directory: Path, uncommitted: Entry) -> Path:
+    """Make the directory of a member whose log has three committed entries, and one more."""
     members = "--initial-cluster=default=http://localhost:2380,b=http://b:1,c=http://c:1"
     restore = ["snapshot", "restore", str(originals / "backup"), "--skip-hash-check", members]
-    assert kvutl([*restore, f"--data-dir={tmp_path / 'old'}"]) == 0
-    out, _, revision = await salvaged(tmp_path / "old", capsys)
+    assert kvutl([*restore, f"--data-dir={directory}"]) == 0
+    with closing(Wal.open(RealFileSystem(), str(directory / "member/wal"))) as wal:
+        wal.read_all()
+        wal.save(None, [uncommitted])
+    return directory
+
+
+async def test_one_of_several_voters_keeps_its_whole_log_but_may_lack_writes(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    source = one_of_three_voters(originals, tmp_path / "old", UNCOMMITTED_PUT)
+    out, keys, revision = await salvaged(source, capsys)
+    assert keys == FLUSHED | {b"uncommitted": b""}
     assert "may be lost" in out and revision > 1_000_000_000
+
+
+async def test_uncommitted_removal_of_a_voter_does_not_hide_that_writes_may_be_lost(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    removal = ConfChange(0, ConfChangeType.REMOVE_NODE, member_id(["http://c:1"], "etcd-cluster"))
+    entry = Entry(4, 1, EntryType.CONF_CHANGE, encode_conf_change(removal))
+    out, _, _ = await salvaged(one_of_three_voters(originals, tmp_path / "old", entry), capsys)
+    assert "may be lost" in out
+
+
+def test_entries_that_a_later_leaders_snapshot_has_replaced_are_not_read(
+    originals: Path, tmp_path: Path
+) -> None:
+    source = one_of_three_voters(originals, tmp_path / "old", UNCOMMITTED_PUT)
+    assert not read_intact_log(RealFileSystem(), DataDir.at(str(source)), after=3, term=2).entries
 
 
 async def test_member_that_is_no_voter_may_lack_writes(
