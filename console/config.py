@@ -89,6 +89,11 @@ VARIABLES = {
         "`restore` set this variable. If it is set, the console's instructions use these "
         "commands, and the console doesn't print the admin's password at its first start.",
     ),
+    "KEYDECK_FORMER_ENDPOINTS": Variable(
+        "",
+        "The client URLs of members from before a restore, separated by commas. The console raises "
+        "an alert if the old cluster responds there. `keydeck restore` sets this variable.",
+    ),
     "KEYDECK_BACKUP_URL": Variable(
         "",
         "The directory or S3 URL to which `kvctl backup run` backs up the cluster of `serve "

@@ -21,7 +21,9 @@ MACHINE_COMMANDS = {
     "invite": "write an invitation for another machine",
     "join": "make this machine a member, or replace a member",
     "certificate": "give an application a user and a certificate",
+    "alias": "let clients use further DNS names or addresses",
     "restore": "replace a lost cluster from a backup or this machine's data",
+    "leave": "retire this machine",
     "refresh": "renew this machine's certificates; a timer runs it",
 }
 
@@ -55,6 +57,8 @@ def _run(name: str, arguments: list[str]) -> None:
     import django
     from django.core.management import CommandError
 
+    if name == "reset-password":
+        _become_owner_of_data()
     _load_settings()
     django.setup()
     command = import_module(f"console.management.commands.{name.replace('-', '_')}").Command()
@@ -85,13 +89,31 @@ def manage() -> None:
     execute_from_command_line(sys.argv)
 
 
-def _load_settings() -> None:
+def _become_owner_of_data() -> None:
+    """If root works on another user's data directory, continue as that user. Otherwise root would
+    follow the links that the console could have put there."""
+    _export_data_directory()
+    directory = os.environ.get("KEYDECK_DATA_DIR", "")
+    if os.geteuid() != 0 or not os.path.isdir(directory):
+        return
+    owner = os.stat(directory)
+    if owner.st_uid != 0:
+        os.setgroups([])
+        os.setgid(owner.st_gid)
+        os.setuid(owner.st_uid)
+
+
+def _export_data_directory() -> None:
     # The settings depend on --data-dir, but are needed before a command can parse its options.
     for position, word in enumerate(sys.argv):
         if word == "--data-dir" and position + 1 < len(sys.argv):
             os.environ["KEYDECK_DATA_DIR"] = sys.argv[position + 1]
         elif word.startswith("--data-dir="):
             os.environ["KEYDECK_DATA_DIR"] = word.removeprefix("--data-dir=")
+
+
+def _load_settings() -> None:
+    _export_data_directory()
     # Overwrite the variable, because the user's shell may have set it for another project.
     os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"
     try:

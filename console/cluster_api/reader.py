@@ -12,6 +12,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from django.conf import settings
+
 from console.cluster_api import conversion
 from console.cluster_api.certificates import certificates
 from console.cluster_api.client_pool import clients
@@ -35,6 +37,7 @@ from kvserver.admin.health.diagnosis import Finding, Health, diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import QUOTA, read_metrics
 from kvserver.admin.health.revision_check import check_revisions
+from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.admin.history.replay import compact_revision
 from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
@@ -322,6 +325,11 @@ class Reader:
         ends = certificates.ends(observation.members, self._config)
         members = member_metrics.added_to(observation.members, self._config)
         return diagnose(replace(observation, members=members, certificate_ends=ends))
+
+    def find_second_cluster(self) -> Finding | None:
+        """Look for a second cluster with the CAs of this cluster of `keydeck init`."""
+        cluster_id = int(settings.CLUSTER_ID, 16)
+        return find_second_cluster(self._config, cluster_id, settings.FORMER_ENDPOINTS)
 
     def compare_revisions(self, health: Health) -> Finding | None:
         """Return a finding if linearizable reads prove that the members' data differs."""

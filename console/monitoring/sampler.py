@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
@@ -19,6 +19,7 @@ from console.monitoring.revision_drop import RevisionDrop
 from kvserver.admin.health.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.revision_check import has_revision_gap
+from kvserver.admin.health.second_cluster import with_second_cluster
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
 """The threads that poll members, so that a page can stop waiting after a timeout."""
@@ -31,6 +32,8 @@ POLL_AGE_MAX = timedelta(seconds=60)
 """The age after which a poll no longer says anything about a cluster's health."""
 LEADER_SECONDS = 0.8
 """How long a request waits for the poll that shows whether the cluster has a leader."""
+SEARCH_SECONDS = 30.0
+"""How often the console looks for a second cluster."""
 ENDPOINTS_DOWN = Finding(
     "endpoints-down",
     Severity.DANGER,
@@ -74,6 +77,25 @@ class Poll:
         return sorted(set(known.values()) or Server)
 
 
+class _SecondClusterSearch:
+    """Looks for a second cluster in the background. A poll doesn't wait for that, because the
+    addresses of lost machines time out."""
+
+    def __init__(self) -> None:
+        self._started_at = float("-inf")
+        self._search: Future[Finding | None] | None = None
+        self._finding: Finding | None = None
+
+    def latest(self, cluster: Cluster, now: float) -> Finding | None:
+        """Return the result of the last finished search, and start the next search if it is due."""
+        if self._search and self._search.done() and not self._search.exception():
+            self._finding = self._search.result()
+        if now - self._started_at > SEARCH_SECONDS:
+            self._started_at = now
+            self._search = _pool.submit(Reader(cluster).find_second_cluster)
+        return self._finding
+
+
 @dataclass(slots=True)
 class _PollState:
     """The last poll of one connection, and the state that is kept between its polls."""
@@ -85,6 +107,7 @@ class _PollState:
     last: dict[int, Member] = field(default_factory=dict)
     revision_drop: RevisionDrop = field(default_factory=RevisionDrop)
     divergence: Finding | None = None
+    second_cluster: _SecondClusterSearch = field(default_factory=_SecondClusterSearch)
     settings_changed_at: object = None
     """The connection's `changed_at`. This state is discarded when the settings change."""
 
@@ -203,6 +226,8 @@ class Sampler:
         state.divergence = _divergence(cluster, health, state.divergence)
         if state.divergence:
             health = _with_finding(health, state.divergence)
+        if cluster.is_from_init:
+            health = with_second_cluster(health, state.second_cluster.latest(cluster, now))
         to_add = _endpoints_to_add(members, working_endpoints)
         return Poll(health, seen, dict(state.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
 

@@ -11,16 +11,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from kvserver.backup import Catalog, open_target, read_catalog, read_keys
+from kvserver.backup import Catalog, TargetError, open_target, read_catalog, read_keys
 from kvserver.client.key_ranges import prefix_range
+from kvserver.client.waiting import in_thread
 from kvserver.errors import BackupError
 from kvserver.machine.machine import Machine
 from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, newest
 from kvserver.machine.steps import POLL_SECONDS
+from kvserver.machine.validation import check_backup_url, is_backup_variable
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import CommandFailed
 
@@ -28,6 +30,8 @@ BACKUP_FOLDERS = {"snapshots", "heads", "changes", "compactions", "users", "lost
 SILENCE_SECONDS = 10.0
 """How long a backup may store nothing before it counts as stopped. A running backup stores its
 position every two seconds."""
+STORAGE_SECONDS = 30.0
+"""How long the backup's storage may take to list its contents. A hanging mount never fails."""
 RESTORED_FROM = "BACKUP_RESTORED_FROM"
 """The variable of `backup.env` that holds the old cluster's hexadecimal ID after a restore."""
 
@@ -38,8 +42,7 @@ def credentials_in(variables: Mapping[str, str]) -> dict[str, str]:
 
 def shared_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Return those variables of `backup.env` that don't depend on the machine."""
-    own = ("ETCDCTL_", "BACKUP_METRICS")
-    return {name: value for name, value in variables.items() if not name.startswith(own)}
+    return {name: value for name, value in variables.items() if is_backup_variable(name)}
 
 
 def configured_backup(machine: Machine, settings: Settings) -> dict[str, str]:
@@ -47,8 +50,8 @@ def configured_backup(machine: Machine, settings: Settings) -> dict[str, str]:
     the cluster's settings, because the user may have edited it."""
     state = machine.state
     edited = shared_variables(machine.variables("backup"))
-    is_in_use = state.is_finished and state.runs_console
-    if is_in_use and settings.console_address == state.address and edited.get("BACKUP_URL"):
+    is_edited = edited.get("BACKUP_URL") and edited != state.settings.backup
+    if is_edited and state.runs_console and settings.console_address == state.address:
         return edited
     return settings.backup
 
@@ -66,15 +69,67 @@ def directory_of(backup: Mapping[str, str]) -> Path | None:
     return Path(url) if url.startswith("/") else None
 
 
-def catalog_of(backup: Mapping[str, str]) -> Catalog:
+def as_owner(machine: Machine, backup: Mapping[str, str]) -> AbstractContextManager[None]:
+    """Return `Machine.as_owner_of` for the backup's directory, if it has one."""
+    directory = directory_of(backup)
+    return machine.as_owner_of(directory) if directory else nullcontext()
+
+
+def catalog_of(machine: Machine, backup: Mapping[str, str], *, waits: bool = False) -> Catalog:
     """Read the list of a backup's contents. Like the backup service, this uses the credentials in
-    `backup`, and not the shell's. Raises `TargetError` if the location can't be read."""
+    `backup`, and not the shell's. Raises `TargetError` if the location can't be read, or if
+    that takes more than `STORAGE_SECONDS` and `waits` is false."""
     shell = credentials_in(os.environ)
     _use_credentials(credentials_in(backup))
     try:
-        return read_catalog(open_target(backup["BACKUP_URL"]))
+        target = open_target(backup["BACKUP_URL"])
     finally:
         _use_credentials(shell)
+
+    def read() -> Catalog:
+        with as_owner(machine, backup):
+            return read_catalog(target)
+
+    try:
+        return in_thread(read).result(None if waits else STORAGE_SECONDS)
+    except TimeoutError:
+        raise TargetError(f"{target.url} hasn't responded for {STORAGE_SECONDS:.0f} s") from None
+
+
+def find_credentials(
+    machine: Machine,
+    backup: Mapping[str, str],
+    *,
+    may_be_empty: bool = False,
+    waits: bool = False,
+) -> tuple[dict[str, str], Catalog]:
+    """Return a backup's variables with credentials that can read it, and its catalog.
+
+    A stored key may have been revoked. So this tries the credentials in `backup`, then those with
+    the shell's added, then only the shell's. If the shell has none, the last attempt uses the
+    machine's IAM role. Raises `BackupError` if all attempts fail."""
+    choices = [dict(backup)]
+    if not directory_of(backup):
+        shell = credentials_in(os.environ)
+        others = {name: backup[name] for name in backup.keys() - credentials_in(backup).keys()}
+        for choice in ({**backup, **shell}, others | shell):
+            if choice not in choices:
+                choices.append(choice)
+    errors = []
+    for variables in choices:
+        try:
+            catalog = catalog_of(machine, variables, waits=waits)
+            if not may_be_empty:
+                catalog.newest()
+        except BackupError as error:
+            errors.append(error)
+        else:
+            return variables, catalog
+    if len(errors) == 1:
+        raise errors[0]
+    raise TargetError(
+        f"with the cluster's stored credentials: {errors[0]}; with this shell's: {errors[-1]}"
+    )
 
 
 def _use_credentials(credentials: Mapping[str, str]) -> None:
@@ -92,45 +147,45 @@ def at_url(backup: Mapping[str, str], url: str) -> dict[str, str]:
     return variables | credentials_in(os.environ)
 
 
-def chosen_backup(
-    machine: Machine, backup: Mapping[str, str], url: str, cluster_ids: set[int]
-) -> dict[str, str]:
-    """Return the backup that this machine will run: at `url` if that is given, and else `backup`.
+def chosen_backup(machine: Machine, settings: Settings, url: str = "") -> dict[str, str]:
+    """Return the backup that this machine will run for the cluster of `settings`: at `url` if that
+    is given, and else at its present location. Return {} if there is neither.
 
-    Raises `CommandFailed` or `TargetError` if the location is unusable, for example because `url`
-    has the backup of a cluster that isn't in `cluster_ids`."""
-    if not url:
-        return _with_working_credentials(backup) if backup else {}
-    chosen = at_url(backup, url)
+    Raises `CommandFailed` or `TargetError` if the location is unusable."""
+    if url:
+        wanted = at_url(settings.backup, url)
+        check_backup_url(wanted["BACKUP_URL"])
+        chosen, catalog = find_credentials(machine, wanted, may_be_empty=True)
+    elif settings.backup:
+        chosen, catalog = _existing_backup(machine, settings.backup)
+    else:
+        return {}
     _refuse_temporary_credentials(chosen)
-    catalog = catalog_of(chosen)
-    is_known = chosen["BACKUP_URL"] == backup.get("BACKUP_URL")
-    if catalog.periods and not is_known and catalog.newest().cluster_id not in cluster_ids:
+    writer_id = catalog.newest().cluster_id if catalog.periods else settings.cluster_id
+    if writer_id in settings.replaced_ids:
+        chosen[RESTORED_FROM] = f"{writer_id:x}"
+    elif writer_id != settings.cluster_id:
         raise CommandFailed(
-            f"{url} has the backup of another cluster: choose another place. To get that cluster "
-            "back, run `keydeck restore --invitation FILE` instead"
+            f"{catalog.target.url} has the backup of another cluster, {writer_id:x}: choose "
+            "another location with --backup. If that cluster is lost and you want it back, use "
+            "`keydeck restore` instead"
         )
     if directory := directory_of(chosen):
         _check_directory(machine, directory, has_backup=bool(catalog.periods))
-    return chosen
+    return shared_variables(chosen)
 
 
-def _with_working_credentials(backup: Mapping[str, str]) -> dict[str, str]:
-    """Return the backup's variables with credentials that can read the backup. The stored
-    credentials are tried first, then the shell's. Raises `CommandFailed` if neither work."""
-    for variables in (dict(backup), at_url(backup, backup["BACKUP_URL"])):
-        try:
-            catalog_of(variables).newest()
-        except BackupError as error:
-            problem = error
-        else:
-            _refuse_temporary_credentials(variables)
-            return variables
-    advice = "Mount the storage here" if directory_of(backup) else "Set the AWS_* variables"
-    raise CommandFailed(
-        f"this machine takes over the cluster's backup, but can't use its location: {problem}. "
-        f"{advice}, or choose another location with --backup"
-    )
+def _existing_backup(machine: Machine, backup: Mapping[str, str]) -> tuple[dict[str, str], Catalog]:
+    """Call `find_credentials` for a location from the shared settings. It must already have a
+    backup, so that forged settings can't give any other directory to the backup's user."""
+    try:
+        return find_credentials(machine, backup)
+    except BackupError as error:
+        advice = "Mount the storage here" if directory_of(backup) else "Set the AWS_* variables"
+        raise CommandFailed(
+            f"this machine can't continue the cluster's backup: {error}. {advice}, or name a "
+            "location with --backup"
+        ) from None
 
 
 def _refuse_temporary_credentials(backup: Mapping[str, str]) -> None:
@@ -143,6 +198,11 @@ def _refuse_temporary_credentials(backup: Mapping[str, str]) -> None:
 
 
 def _check_directory(machine: Machine, directory: Path, *, has_backup: bool) -> None:
+    is_foreign_link = directory.is_symlink() and directory.lstat().st_uid != os.geteuid()
+    if is_foreign_link or machine.service_owning(directory.parent):
+        raise CommandFailed(
+            f"a user other than root controls where {directory} leads: choose another directory"
+        )
     if problem := machine.system.why_hidden(directory):
         raise CommandFailed(f"{problem}: choose another directory")
     if not directory.parent.is_dir():
@@ -166,14 +226,14 @@ def _mount_of(path: Path) -> Path:
     return next(directory for directory in (path, *path.parents) if directory.is_mount())
 
 
-def is_being_recorded(backup: Mapping[str, str]) -> bool:
+def is_being_recorded(machine: Machine, backup: Mapping[str, str]) -> bool:
     """Whether a process is still writing to the backup, which proves that its cluster has a quorum.
 
     This watches the backup for up to `SILENCE_SECONDS`, to see whether its end time advances.
     Raises `TargetError` if the location can't be read."""
     started_at = SystemClock.wall()
     first_end = None
-    while periods := catalog_of(backup).periods:
+    while periods := catalog_of(machine, backup).periods:
         last = periods[-1]
         if first_end is None:
             first_end = last.end
@@ -189,7 +249,9 @@ def is_being_recorded(backup: Mapping[str, str]) -> bool:
     return False
 
 
-def newest_settings(authorities: Authorities, known: Settings, url: str = "") -> Settings:
+def newest_settings(
+    machine: Machine, authorities: Authorities, known: Settings, url: str = ""
+) -> Settings:
     """Return the cluster settings stored in the backup at `url`, or `known` if those are newer.
 
     `url` defaults to the backup that `known` names. If the settings say that the backup has moved,
@@ -199,9 +261,12 @@ def newest_settings(authorities: Authorities, known: Settings, url: str = "") ->
     while url not in visited:
         visited.add(url)
         with suppress(BackupError):
-            last = catalog_of(at_url(known.backup, url)).newest()
-            moment = last.at_revision(last.last_revision)
-            for stored in read_keys(moment, prefix_range(SETTINGS_KEY.encode())):
+            backup, catalog = find_credentials(machine, at_url(known.backup, url))
+            last = catalog.newest()
+            with as_owner(machine, backup):
+                moment = last.at_revision(last.last_revision)
+                found = read_keys(moment, prefix_range(SETTINGS_KEY.encode()))
+            for stored in found:
                 known = newest(known, decrypt(stored.value, authorities))
         url = known.backup_url
     return known

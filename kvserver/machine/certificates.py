@@ -19,7 +19,8 @@ def renew_certificates(machine: Machine) -> list[str]:
     # A client is signed in as the user that its certificate's common name specifies. A member's
     # common name contains a space, so that it doesn't match a user.
     member = f"member {state.name}"
-    hosts = [state.address, state.name, "127.0.0.1", "localhost"]
+    own_hosts = [state.address, state.name, "127.0.0.1", "localhost", *state.host_names]
+    hosts = list(dict.fromkeys([*own_hosts, *state.settings.aliases]))
     # List all addresses of this machine, because a peer must connect from an address in its
     # certificate, and the routing table chooses that address.
     peer_hosts = sorted({state.address, "127.0.0.1", *machine.system.addresses()})

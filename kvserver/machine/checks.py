@@ -11,9 +11,10 @@ from ipaddress import ip_address
 from kvserver.backup import Period, time_text
 from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 from kvserver.machine import addresses
-from kvserver.machine.machine import Machine
-from kvserver.machine.services import BACKUP, CONSOLE, DIRECTORY_VARIABLES, MEMBER
+from kvserver.machine.machine import CONSOLE_USER, CONSOLE_USER_ID, Machine
+from kvserver.machine.services import BACKUP, MEMBER
 from kvserver.machine.state import Authorities, State
+from kvserver.machine.validation import DIRECTORY_VARIABLES
 from kvserver.tools.cli.arguments import CommandFailed
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -75,13 +76,28 @@ def check_ports(machine: Machine, address: str, *, runs_console: bool) -> None:
     ]
     if runs_console:
         wanted.append((BACKUP, address, addresses.BACKUP_METRICS_PORT))
-        wanted.append((CONSOLE, "127.0.0.1", addresses.CONSOLE_PORT))
     for unit, host, port in wanted:
         if not (machine.system.is_port_free(host, port) or machine.system.is_running(unit)):
             raise CommandFailed(
                 f"another program uses port {port} of {host}, which {unit} needs: stop it. "
                 f"`ss -ltnp sport = {port}` shows which program it is"
             )
+
+
+def check_backup_user(machine: Machine) -> None:
+    """Raise `CommandFailed` if the backup's user can't have the same number here as on the other
+    machines. Shared storage knows a file's owner only by its number."""
+    other = machine.system.user_name(CONSOLE_USER_ID)
+    if other not in ("", CONSOLE_USER):
+        raise CommandFailed(
+            f"the user {other} has the number {CONSOLE_USER_ID}, so it would own the cluster's "
+            "backup: give it another number with `usermod --uid`"
+        )
+    if machine.system.user_id(CONSOLE_USER) not in (None, CONSOLE_USER_ID):
+        raise CommandFailed(
+            f"the user {CONSOLE_USER} must have the same number on all machines, because it owns "
+            f"the backup: run `usermod --uid {CONSOLE_USER_ID} {CONSOLE_USER}`"
+        )
 
 
 def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None:
@@ -111,11 +127,15 @@ def check_clock_against_backup(machine: Machine, periods: Sequence[Period]) -> N
 def check_replaceable(machine: Machine, authorities: Authorities) -> None:
     """Check that this machine's data may be replaced with data of the cluster with these CAs.
 
-    Raises `CommandFailed` if a member of another cluster is running here, or if `server.env` moves
-    the member's files to another directory."""
+    Raises `CommandFailed` if a member of another cluster is running here, if `server.env` moves
+    the member's files to another directory, or if a new machine fails `check_backup_user`."""
     if not machine.state_with(authorities):
         if machine.system.is_running(MEMBER):
-            raise other_cluster_error()
+            raise CommandFailed(
+                "this machine runs a member of another cluster. If you no longer need that member, "
+                "retire it with `keydeck leave`, or stop it if you have set it up by hand"
+            )
+        check_backup_user(machine)
         return
     for name in DIRECTORY_VARIABLES:
         if machine.variables("server").get(name):
@@ -123,10 +143,3 @@ def check_replaceable(machine: Machine, authorities: Authorities) -> None:
                 f"{machine.etc}/server.env sets {name}, but this command needs the member's files "
                 f"in {machine.data}: mount their disk there, and remove the line"
             )
-
-
-def other_cluster_error() -> CommandFailed:
-    return CommandFailed(
-        "this machine runs a member of another cluster. If you no longer need that member, run "
-        "`systemctl stop keydeck` here, and repeat this command; its data is then set aside"
-    )

@@ -12,82 +12,15 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from cryptography import x509
-
 from kvserver import errors
 from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.fan_out import fan_out
 from kvserver.admin.health.diagnosis import Health, diagnose
 from kvserver.admin.health.observer import Observer
-from kvserver.client import CallFailed, Client, ClientConfig, Compare, Put
-from kvserver.machine.addresses import address_in, client_endpoint, described
+from kvserver.client import CallFailed, Client, Compare, Put
+from kvserver.machine.addresses import address_in, described
+from kvserver.machine.discovery import REQUEST_SECONDS, root_config
 from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, encrypt, newest
 from kvserver.machine.steps import NotYet
-from kvserver.proto import rpc_pb2
-from kvserver.tls.authority import AUTHORITY_SECONDS, issue
-
-REQUEST_SECONDS = 3.0
-
-
-def root_config(authorities: Authorities, addresses: Iterable[str]) -> ClientConfig:
-    """Return the configuration of a client that signs in as root with a new certificate.
-
-    The certificate is never stored, and is valid for as long as the CA. It therefore also works on
-    a machine whose clock or certificate files are wrong."""
-    authority = authorities.client
-    start = x509.load_pem_x509_certificate(authority.certificate).not_valid_before_utc
-    pair = issue(authority, "root", (), start.timestamp(), AUTHORITY_SECONDS)
-    endpoints = tuple(map(client_endpoint, dict.fromkeys(addresses)))
-    return ClientConfig(endpoints, authority.certificate, pair.certificate, pair.key)
-
-
-def find_settings(
-    authorities: Authorities, known: Settings, more_addresses: Iterable[str] = ()
-) -> Settings:
-    """Read the cluster's settings from each member, and return the newest copy, which may be
-    `known`.
-
-    This needs no quorum. If the cluster was restored meanwhile, the result has a new cluster ID."""
-    stored = _stored_settings(authorities, [*known.addresses, *more_addresses])
-    return newest(known, *stored.values())
-
-
-def _stored_settings(
-    authorities: Authorities, addresses: Iterable[str]
-) -> dict[str, Settings | None]:
-    """Return the settings that each responding member has, by its address."""
-    request = rpc_pb2.RangeRequest(key=SETTINGS_KEY.encode(), serializable=True)
-    with Client(root_config(authorities, addresses)) as client:
-        endpoints = client.config.endpoints
-        results = fan_out(client, endpoints, lambda stubs: stubs.kv.Range, request, REQUEST_SECONDS)
-    return {
-        result.endpoint.host: decrypt(result.response.kvs[0].value, authorities)
-        for result in results
-        if result.response and result.response.kvs
-    }
-
-
-def notify_replaced_cluster(authorities: Authorities, settings: Settings) -> None:
-    """Write the restored cluster's `settings` to the old cluster, if that is running again.
-
-    `keydeck refresh` on the old machines then sees the settings and stops their members. The old
-    machines can't fetch the settings themselves, because they may know no address of the restored
-    cluster. Raises `CallFailed` if the write fails."""
-    if not settings.former_addresses:
-        return
-    stored = _stored_settings(authorities, settings.former_addresses)
-    old_members = [
-        address
-        for address, member_settings in stored.items()
-        if member_settings and member_settings.founded_at < settings.founded_at
-    ]
-    if old_members:
-        print(
-            f"A replaced cluster runs at {', '.join(old_members)}. If it doesn't stop by itself, "
-            "run `systemctl disable --now keydeck` there."
-        )
-        with Client(root_config(authorities, old_members)) as client:
-            client.put(SETTINGS_KEY, encrypt(settings, authorities))
 
 
 def observe(authorities: Authorities, addresses: Iterable[str], cluster_id: int = 0) -> Health:
@@ -98,8 +31,8 @@ def observe(authorities: Authorities, addresses: Iterable[str], cluster_id: int 
 
 
 class Cluster:
-    """The cluster that `settings` describe. Methods raise `NotYet` if the cluster has no quorum or
-    its leader doesn't respond, and `CallFailed` if a request fails."""
+    """The cluster that `settings` describe. Methods raise `NotYet` if the cluster has no quorum,
+    and `CallFailed` if a request fails."""
 
     def __init__(self, authorities: Authorities, settings: Settings) -> None:
         self.authorities = authorities
@@ -113,17 +46,19 @@ class Cluster:
         members = [row.member for row in health.rows]
         problems = [f"{described(member)}: {member.failure or 'responds'}" for member in members]
         raise NotYet(
-            f"no quorum of the cluster responds ({'; '.join(problems)}). Check the network, and "
-            "start the stopped members. If they are lost, use `keydeck restore`"
+            f"no quorum of the cluster {self.settings.cluster_id:x} responds "
+            f"({'; '.join(problems)}). Run `kvctl doctor` on a member"
         )
 
     @contextmanager
-    def leader(self) -> Iterator[Client]:
-        """Yield a client of the leader, which is the first to apply each change."""
-        leader = self.health().leader
-        if leader is None or not leader.reached_at:
-            raise NotYet("the leader doesn't respond: run `kvctl doctor` on a member")
-        with Client(root_config(self.authorities, [address_in(leader.reached_at)])) as client:
+    def client(self) -> Iterator[Client]:
+        """Yield a client of one voter. The leader is preferred, because it is the first to apply
+        each change."""
+        rows = [row for row in self.health().rows if row.is_usable and not row.member.is_learner]
+        if not rows:
+            raise NotYet("no voter responds: run `kvctl doctor` on a member")
+        chosen = max(rows, key=lambda row: row.is_leader).member
+        with Client(root_config(self.authorities, [address_in(chosen.reached_at)])) as client:
             yield client
 
     def publish(self, **changes: Any) -> Settings:
@@ -131,11 +66,11 @@ class Cluster:
 
         `changes` are new values for fields of `Settings`. Raises `NotYet` if another machine
         changes the settings at the same time."""
-        with self.leader() as client:
+        with self.client() as client:
             stored = client.get(SETTINGS_KEY)
             published = decrypt(stored.value, self.authorities) if stored else None
             if published and published.cluster_id != self.settings.cluster_id:
-                published = None  # the old cluster's settings, restored from the backup
+                published = None  # copied from another cluster, by a restore or an import
             current = newest(published, self.settings)
             voters = [member for member in client.list_members().members if not member.isLearner]
             addresses = sorted(address_in(voter.peerURLs[0]) for voter in voters)
@@ -159,15 +94,28 @@ class Cluster:
         if not client.txn([unchanged], [put]).succeeded:
             raise NotYet("another machine is changing the cluster's settings: try again")
 
+    def remove_member(self, member_id: int) -> None:
+        """Remove a member. A leader first transfers its leadership, which avoids an election."""
+        health = self.health()
+        if health.leader and health.leader.id == member_id and health.leader.reached_at:
+            voters = [row for row in health.rows if not (row.is_leader or row.member.is_learner)]
+            successor = next((row.member for row in voters if row.is_dependable), None)
+            if successor is None:
+                raise NotYet("no other member can take over as the leader: run `kvctl doctor`")
+            with self.client() as client:
+                client.move_leader(successor.id)
+        with self.client() as client, unless_done(errors.MemberNotFound):
+            client.remove_member(member_id)
+
     def enable_authentication(self) -> None:
-        with self.leader() as client:
+        with self.client() as client:
             add_user_with_role(client, "root", "root")
             if not client.auth_status().enabled:
                 client.enable_auth()
 
     def disarm_alarms_of_former_members(self) -> None:
         """End the alarms that were restored with the data. They would block all writes."""
-        with self.leader() as client:
+        with self.client() as client:
             members = {member.ID for member in client.list_members().members}
             for alarm in client.list_alarms().alarms:
                 if alarm.memberID not in members:

@@ -1,27 +1,41 @@
 """Starts a new cluster with one member, for `keydeck init` and `keydeck restore`.
 
-The order of the steps makes it safe to repeat an interrupted command:
-1. The command prepares a complete data directory under `Machine.new_data`.
-2. It saves the machine's `State` with the new cluster's ID. From then on, a repeated command uses
-   the prepared directory instead of building another.
-3. It sets any old data aside, moves the prepared directory into place, and starts the member.
+The order of the steps makes an interruption harmless:
+
+1. The command prepares a complete data directory under `Machine.new_data`. Any old member is still
+   untouched, and the command can be repeated or given up.
+2. It stops the old member, saves the machine's `State` with the new cluster's ID, and sets the old
+   data aside. From then on, `keydeck init` can do the remaining steps.
+3. It moves the prepared directory into place, starts the member, and enables authentication.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
+import tempfile
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from kvserver.machine import backups, services
+from kvserver.limits import BACKEND_MAP_BYTES_MIN
+from kvserver.machine import services
 from kvserver.machine.addresses import peer_url
 from kvserver.machine.cluster import Cluster
 from kvserver.machine.machine import SERVER_USER, Machine, move
+from kvserver.machine.restore_sources import Data
 from kvserver.machine.state import State
 from kvserver.machine.steps import Step, retry
 from kvserver.membership import cluster_id
-from kvserver.storage.bbolt.restore import NewCluster, random_token
+from kvserver.storage.backend.lmdb import LmdbBackend
+from kvserver.storage.bbolt.bump import ClockBump
+from kvserver.storage.bbolt.importer import Importer
+from kvserver.storage.bbolt.restore import NewCluster, random_token, restore
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import RealFileSystem, require_space
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.cli.progress import progress_bar
 
 
 def new_cluster(name: str, address: str) -> NewCluster:
@@ -32,61 +46,109 @@ def id_of(cluster: NewCluster) -> int:
     return cluster_id([cluster.local_id])
 
 
-def prepared_directory(machine: Machine, cluster_id: int) -> Path:
+def _prepared_directory(machine: Machine, cluster_id: int) -> Path:
     return machine.new_data / f"{cluster_id:x}"
 
 
-def is_prepared(machine: Machine, state: State) -> bool:
-    """Whether a new data directory for the cluster in `state` exists, and isn't in use yet."""
-    return (prepared_directory(machine, state.settings.cluster_id) / "member").exists()
+def is_prepared(machine: Machine) -> bool:
+    """Whether a new data directory for the machine's cluster exists, and isn't in use yet."""
+    state = machine.find_state()
+    if state is None:
+        return False
+    directory = _prepared_directory(machine, state.settings.cluster_id)
+    with machine.as_owner_of(machine.data):
+        return (directory / "member").exists()
 
 
-def resumed(machine: Machine, state: State, backup_url: str) -> State:
-    """Return the state with which an interrupted command continues.
-
-    The result includes what the user has corrected since: edits of `server.env`, and another
-    `backup_url`. Raises `CommandFailed` or `TargetError` if that backup location is unusable."""
-    settings = state.settings
-    if machine.variables("server"):
-        settings = replace(settings, server_variables=services.shared_server_variables(machine))
-    if backup_url:
-        backup = backups.chosen_backup(machine, settings.backup, backup_url, {settings.cluster_id})
-        settings = replace(settings, backup=backup)
-    return replace(state, settings=settings)
+def has_old_data(machine: Machine) -> bool:
+    """Whether a restore was interrupted just before it set the old data aside."""
+    return is_prepared(machine) and machine.has_data
 
 
-def make_parent_directories(machine: Machine) -> None:
+def delete_unused_directories(machine: Machine) -> None:
+    """Delete the prepared data directories, unless the machine's cluster still needs one."""
+    if not is_prepared(machine):
+        with machine.as_owner_of(machine.data):
+            shutil.rmtree(machine.new_data, ignore_errors=True)
+
+
+def local_data(machine: Machine) -> Path:
+    """Return the directory with this machine's data. Raises `CommandFailed` if there is none."""
+    if machine.has_data:
+        return machine.data
+    if is_prepared(machine):
+        raise CommandFailed(
+            "an interrupted command has already replaced this machine's data. To finish that "
+            "command, run `keydeck init`. To use the earlier data, restore the newest directory in "
+            f"{machine.old_data}"
+        )
+    raise CommandFailed(f"{machine.data} has no data: use another member, or a backup")
+
+
+def preparation_step(machine: Machine, cluster: NewCluster, data: Data | None) -> Step:
+    """Return the step that builds the first member's data directory, from `data` or empty."""
+    text = f"Build the data directory of the new cluster {id_of(cluster):x}"
+    return Step(text, partial(_prepare, machine, cluster, data))
+
+
+def _prepare(machine: Machine, cluster: NewCluster, data: Data | None) -> None:
+    services.create_users(machine)
     machine.data.mkdir(mode=0o700, parents=True, exist_ok=True)
-    machine.new_data.mkdir(exist_ok=True)
+    machine.hand_over(machine.data, SERVER_USER)
+    fs = RealFileSystem()
+    target = DataDir.at(str(_prepared_directory(machine, id_of(cluster))))
+    # Root opens the source, and the server's user gets a copy.
+    with open(data.path if data else os.devnull, "rb") as source, machine.as_owner_of(machine.data):
+        machine.new_data.mkdir(exist_ok=True)
+        require_space(fs, str(machine.data), os.fstat(source.fileno()).st_size)
+        with tempfile.TemporaryDirectory() as directory, progress_bar(counts_bytes=True) as update:
+            path = f"{directory}/db"
+            if data:
+                with open(path, "wb") as copy:
+                    shutil.copyfileobj(source, copy)
+            else:
+                with closing(LmdbBackend(path, BACKEND_MAP_BYTES_MIN)) as backend:
+                    Importer(backend).flush()
+            bump = ClockBump(machine.system.now()) if data else None
+            restore(fs, path, target, cluster, skip_hash_check=True, bump=bump, on_progress=update)
 
 
 def founding_steps(machine: Machine, state: State) -> list[Step]:
     """Return the steps from a prepared data directory to a running cluster."""
-    text = "Start the member"
-    if machine.has_data and state.command != "init":
-        text = f"Set the old data aside in {machine.old_data}, and start the member"
+
+    def replace_old_member() -> None:
+        for unit in (services.BACKUP, services.MEMBER):
+            machine.system.stop(unit)
+        services.save_state(machine, state)
+        machine.set_data_aside()
+
+    steps = services.leave_other_cluster(machine, state)
+    if machine.has_data or machine.find_state():
+        text = f"Stop the old member, and set its data aside in {machine.old_data}"
+        steps.append(Step(text, replace_old_member))
+    return [*steps, *starting_steps(machine, state)]
+
+
+def starting_steps(machine: Machine, state: State) -> list[Step]:
+    """Return the last of the `founding_steps`. They can be repeated."""
     return [
-        *services.leave_other_cluster(machine, state),
         services.install(machine, state),
-        Step(text, partial(_start_member, machine)),
+        Step("Start the member", partial(_start_member, machine)),
         Step(
             "Enable authentication, and store the cluster's settings",
             partial(_enable_auth_and_publish, machine),
         ),
-        *services.console_machine_steps(machine, state.settings.backup),
     ]
 
 
 def _start_member(machine: Machine) -> None:
-    state = machine.state
-    if is_prepared(machine, state):
-        for unit in (services.BACKUP, services.MEMBER):
-            machine.system.stop(unit)
-        machine.set_data_aside()
-        machine.hand_over(machine.data, SERVER_USER)
-        prepared = prepared_directory(machine, state.settings.cluster_id)
-        move(prepared / "member", machine.data / "member")
-    shutil.rmtree(machine.new_data, ignore_errors=True)
+    prepared = _prepared_directory(machine, machine.state.settings.cluster_id)
+    if is_prepared(machine):
+        machine.system.stop(services.MEMBER)
+        machine.set_data_aside()  # a server that refuses to start leaves some files
+        with machine.as_owner_of(machine.data):
+            move(prepared / "member", machine.data / "member")
+    delete_unused_directories(machine)
     services.start(machine, services.MEMBER)
 
 
@@ -96,5 +158,4 @@ def _enable_auth_and_publish(machine: Machine) -> None:
     if len(state.settings.addresses) == 1:
         retry(cluster.disarm_alarms_of_former_members)
     retry(cluster.enable_authentication)
-    retry(lambda: cluster.publish(console_address=state.address, backup=state.settings.backup))
-    machine.update(settings=cluster.settings)
+    services.save_state(machine, replace(state, settings=retry(cluster.publish), is_finished=True))

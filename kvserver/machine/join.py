@@ -12,23 +12,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from kvserver import errors
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import read_metrics
 from kvserver.machine import backups, checks, services
 from kvserver.machine.addresses import PEER_PORT, address_of, client_endpoint, described
-from kvserver.machine.cluster import (
-    REQUEST_SECONDS,
-    Cluster,
-    find_settings,
-    observe,
-    root_config,
-    unless_done,
-)
+from kvserver.machine.cluster import Cluster, observe
+from kvserver.machine.discovery import REQUEST_SECONDS, find_settings, root_config, running_members
 from kvserver.machine.join_plan import Candidate, JoinPlan, plan_join
 from kvserver.machine.learner import become_voter
 from kvserver.machine.machine import Machine
-from kvserver.machine.state import Invitation, State
+from kvserver.machine.restore_sources import own_revision
+from kvserver.machine.state import Invitation, Settings, State
 from kvserver.machine.steps import NotYet, Step, retry
 from kvserver.tools.cli.arguments import CommandFailed, os_reason
 
@@ -56,6 +50,7 @@ def join_steps(
     name: str = "",
     replaces: str = "",
     backup_url: str = "",
+    discards_writes: bool = False,
 ) -> list[Step]:
     """Check the machine and the cluster, and return the steps of `keydeck join`.
 
@@ -67,7 +62,8 @@ def join_steps(
     # The state that an earlier command left on this machine, if it has the invitation's CAs.
     earlier = machine.state_with(authorities)
     settings = find_settings(authorities, invitation.settings)
-    state = State(
+    _refuse_outdated_invitation(replace(invitation, settings=settings))
+    state = machine.new_state(
         authorities,
         settings,
         name=checks.choose_name(machine, name, earlier),
@@ -93,6 +89,8 @@ def join_steps(
         start = partial(services.start, machine, services.MEMBER)
         return [Step("Keep the member that this machine already has", start)]
 
+    if not discards_writes:
+        _refuse_to_lose_writes(machine, settings)
     runs_console = settings.console_address not in map(address_of, plan.staying_members)
     checks.check_ports(machine, state.address, runs_console=runs_console)
     steps = [
@@ -107,7 +105,7 @@ def join_steps(
                 "init --backup URL` there"
             )
         return [*steps, _publish_step(machine, cluster)]
-    backup = backups.chosen_backup(machine, settings.backup, backup_url, {settings.cluster_id})
+    backup = backups.chosen_backup(machine, settings, backup_url)
     return [
         *steps,
         _publish_step(machine, cluster, console_address=state.address, backup=backup),
@@ -123,7 +121,52 @@ def _refuse_to_leave_working_cluster(earlier: State, invited: State) -> None:
     cluster_id = earlier.settings.cluster_id
     is_other = cluster_id != invited.settings.cluster_id
     if is_other and observe(earlier.authorities, [earlier.address], cluster_id).has_quorum:
-        raise checks.other_cluster_error()
+        raise CommandFailed(
+            f"this machine runs a member of another cluster, {cluster_id:x}, which has a quorum. "
+            "Decide which cluster to keep, and stop all members of the other one. See `kvctl guide "
+            "alerts two-clusters`"
+        )
+
+
+def _refuse_outdated_invitation(invitation: Invitation) -> None:
+    settings = invitation.settings
+    running = running_members(invitation.authorities, settings.addresses)
+    if not running:
+        raise CommandFailed(
+            f"no member responds at {', '.join(settings.addresses)}. Open ports 2379 and 2380 "
+            "between all members. If the members have changed, make a new invitation"
+        )
+    if settings.cluster_id not in running.values():
+        raise CommandFailed(
+            f"the invitation is for the cluster {settings.cluster_id:x}, but a restore has put "
+            f"another cluster at {', '.join(running)}: make a new invitation there"
+        )
+
+
+def _refuse_to_lose_writes(machine: Machine, invited: Settings) -> None:
+    """Fail if this machine has another cluster's data, unless the user has already given up all of
+    that data by confirming a restore."""
+    record = machine.member_record()
+    if record is None or record.cluster_id == invited.cluster_id:
+        return
+    known_revision = invited.replaced_revision(record.cluster_id)
+    revision = own_revision(machine)
+    if revision is None:
+        writes = "writes that can't be read now"
+    elif revision <= known_revision:
+        return
+    elif known_revision:
+        writes = (
+            f"writes that the restore didn't know of (revisions {known_revision + 1} to {revision})"
+        )
+    else:
+        writes = f"its writes up to revision {revision}"
+    raise CommandFailed(
+        f"this machine was a member of the cluster {record.cluster_id:x}, and has {writes}. "
+        f"Joining doesn't copy them to the cluster {invited.cluster_id:x}. To join anyway and set "
+        "the data aside, add --discard-writes. To look at the data first, see `kvctl guide alerts "
+        "two-clusters`"
+    )
 
 
 def _checked_plan(machine: Machine, cluster: Cluster, candidate: Candidate) -> JoinPlan:
@@ -163,7 +206,8 @@ def _membership_steps(
     def removals(members: Sequence[Member]) -> list[Step]:
         return [
             Step(
-                f"Remove {described(member)}", partial(retry, partial(_remove, cluster, member.id))
+                f"Remove {described(member)}",
+                partial(retry, partial(cluster.remove_member, member.id)),
             )
             for member in members
         ]
@@ -184,22 +228,8 @@ def _membership_steps(
     return steps + removals(plan.remove_last)
 
 
-def _remove(cluster: Cluster, member_id: int) -> None:
-    """Remove a member. A leader first transfers its leadership, which avoids an election."""
-    health = cluster.health()
-    if health.leader and health.leader.id == member_id:
-        voters = [row for row in health.rows if not (row.is_leader or row.member.is_learner)]
-        successor = next((row.member for row in voters if row.is_dependable), None)
-        if successor is None:
-            raise NotYet("no other member can take over as the leader: run `kvctl doctor`")
-        with cluster.leader() as client:
-            client.move_leader(successor.id)
-    with cluster.leader() as client, unless_done(errors.MemberNotFound):
-        client.remove_member(member_id)
-
-
 def _publish_step(machine: Machine, cluster: Cluster, **changes: object) -> Step:
     def run() -> None:
-        machine.update(settings=retry(lambda: cluster.publish(**changes)))
+        services.save_settings(machine, retry(lambda: cluster.publish(**changes)))
 
     return Step("Store the cluster's settings", run)

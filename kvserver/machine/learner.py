@@ -45,14 +45,14 @@ def become_voter(machine: Machine, cluster: Cluster) -> None:
         with suppress(CommandFailed, CallFailed):
             retry(partial(_remove_and_stop, machine, cluster, member_id))
         raise
-    machine.update(settings=retry(cluster.publish))
+    services.save_settings(machine, retry(cluster.publish))
 
 
 def _add(machine: Machine, cluster: Cluster) -> int:
     """Add the learner, give it the list of members, and return its ID."""
     state = machine.state
     url = peer_url(state.address)
-    with cluster.leader() as client:
+    with cluster.client() as client:
         if not any(url in member.peerURLs for member in client.list_members().members):
             client.add_member([url], is_learner=True)
         members = client.list_members().members
@@ -69,7 +69,7 @@ def _add(machine: Machine, cluster: Cluster) -> int:
 
 
 def _database_bytes(cluster: Cluster) -> int:
-    with cluster.leader() as client:
+    with cluster.client() as client:
         return max(client.status().dbSizeInUse, 1)
 
 
@@ -83,7 +83,8 @@ def _wait_for_data(machine: Machine, total_bytes: int, timeout_seconds: float) -
     deadline = SystemClock.monotonic() + timeout_seconds
     while not machine.system.is_ready(services.MEMBER):
         services.check_alive(machine, services.MEMBER)
-        size = _largest_file_bytes(machine.data / "member/snap")
+        with machine.as_owner_of(machine.data):
+            size = _largest_file_bytes(machine.data / "member/snap")
         if size > received_bytes:
             received_bytes = size
             deadline = SystemClock.monotonic() + timeout_seconds
@@ -118,14 +119,14 @@ def _largest_file_bytes(directory: Path) -> int:
 
 
 def _promote(cluster: Cluster, member_id: int) -> None:
-    with cluster.leader() as client, unless_done(errors.MemberNotLearner):
+    with cluster.client() as client, unless_done(errors.MemberNotLearner):
         client.promote_member(member_id)
 
 
 def _remove_and_stop(machine: Machine, cluster: Cluster, member_id: int) -> None:
     """Remove the new member from the cluster, then stop it. The order matters, because the member
     may have been promoted despite the error, and the quorum may then need its vote."""
-    with cluster.leader() as client, unless_done(errors.MemberNotFound):
+    with cluster.client() as client, unless_done(errors.MemberNotFound):
         client.remove_member(member_id)
     machine.system.stop(services.MEMBER)
     print("  The learner was removed again.")

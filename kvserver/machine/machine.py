@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
+import stat
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from kvserver.machine.addresses import address_in
-from kvserver.machine.state import Authorities, State, parse_state, to_json
+from kvserver.machine.state import Authorities, Settings, State, parse_state, to_json
 from kvserver.machine.system import System
+from kvserver.machine.validation import is_address
 from kvserver.platform.clock import local
 from kvserver.storage.datadir import SET_ASIDE_NAME
 from kvserver.storage.filesystem import RealFileSystem
@@ -28,6 +31,8 @@ from kvserver.tools.cli.private_files import create_private
 SERVER_USER = "keydeck"
 CONSOLE_USER = "keydeck-console"
 """The backup runs as this user too, so that the console can read its files."""
+CONSOLE_USER_ID = 60879
+"""The number of that user in `systemd/sysusers.conf`. `useradd` and systemd don't assign it."""
 
 
 class Machine:
@@ -37,6 +42,7 @@ class Machine:
     def __init__(self, system: System) -> None:
         self.system = system
         self.etc = system.root / "etc/keydeck"
+        self.units = system.root / "etc/systemd/system"
         self.data = system.root / "var/lib/keydeck/server"
         self.new_data = self.data / "new"
         self.old_data = self.data / SET_ASIDE_NAME
@@ -76,8 +82,44 @@ class Machine:
         return True
 
     def hand_over(self, directory: Path, user: str) -> None:
-        """Make a service's user the owner of a directory and its content."""
+        """Make a service's user the owner of a directory and its content. Links inside the
+        directory aren't followed."""
         self.system.run("chown", "--recursive", f"{user}:{user}", directory.resolve())
+
+    def service_owning(self, path: Path) -> str:
+        """Return the user of the service that controls where `path` leads, because it owns the
+        path or a directory above it. Return "" if no service does."""
+        path = path.absolute()
+        for part in (*reversed(path.parents), path):
+            try:
+                status = part.stat()
+            except OSError:
+                break
+            owner = self.system.user_name(status.st_uid)
+            if owner in (SERVER_USER, CONSOLE_USER):
+                return owner
+            if status.st_gid == 0 and not status.st_mode & stat.S_IXOTH:
+                break  # no service can enter this directory, such as /root
+        return ""
+
+    @contextmanager
+    def as_owner_of(self, path: Path) -> Iterator[None]:
+        """If a service controls `path`, access all files as that service's user. A link that the
+        service has made then leads only where the service can go itself.
+
+        Raises `CommandFailed` instead of `PermissionError`."""
+        user = self.service_owning(path)
+        if not user:
+            yield
+            return
+        try:
+            with self.system.acting_as(user):
+                yield
+        except PermissionError as error:
+            raise CommandFailed(
+                f"the user {user} can't access {error.filename}. If you have copied files into "
+                f"that user's directory, run `chown -R {user}: {path}`"
+            ) from None
 
     # The state
 
@@ -100,6 +142,18 @@ class Machine:
             "this machine isn't a member: run this command on a machine that `keydeck init` or "
             "`keydeck join` has set up"
         )
+
+    def new_state(
+        self, authorities: Authorities, settings: Settings, name: str, address: str, command: str
+    ) -> State:
+        """Return the state with which `command` begins. It isn't saved."""
+        host_names = set(self.system.host_names())
+        unknown = {}
+        if earlier := self.state_with(authorities):
+            host_names.update(earlier.host_names)
+            unknown = earlier.unknown
+        state = State(authorities, settings, name, address, command)
+        return replace(state, host_names=sorted(host_names), unknown=unknown)
 
     def save(self, state: State) -> None:
         self.write(self._state_file, to_json(state))
@@ -131,24 +185,34 @@ class Machine:
     def has_data(self) -> bool:
         """Whether the data directory has a WAL or a member record. Other files don't count, because
         a server that refuses to start creates them too."""
-        return any(self.data.glob("member/wal/*.wal*")) or self.member_record() is not None
+        with self.as_owner_of(self.data):
+            has_log = any(self.data.glob("member/wal/*.wal*"))
+        return has_log or self.member_record() is not None
 
     def member_record(self) -> MemberRecord | None:
-        return read_record(RealFileSystem(), str(self.data / "member"))
+        with self.as_owner_of(self.data):
+            return read_record(RealFileSystem(), str(self.data / "member"))
 
-    def peer_addresses(self) -> list[str]:
+    def peer_addresses(self, *, only_voters: bool = False) -> list[str]:
         """Return the addresses of the members that this machine's member last knew."""
         record = self.member_record()
-        peers = record.peers if record else ()
-        return [address_in(url) for peer in peers for url in peer.peer_urls]
+        addresses: list[str] = []
+        for peer in record.peers if record else ():
+            if not (only_voters and peer.is_learner):
+                addresses += filter(is_address, map(address_in, peer.peer_urls))
+        return addresses
 
     def set_data_aside(self) -> None:
         """Move the stopped member's data, if any, into `old_data`. That directory is inside the
         data directory, because a rename can't cross a mount point."""
-        if (self.data / "member").exists():
-            directory = self._unused_path(self.old_data, "")
-            directory.mkdir(parents=True)
-            move(self.data / "member", directory / "member")
+        if not self.data.exists():
+            return
+        self.hand_over(self.data, SERVER_USER)
+        with self.as_owner_of(self.data):
+            if (self.data / "member").exists():
+                directory = self._unused_path(self.old_data, "")
+                directory.mkdir(parents=True)
+                move(self.data / "member", directory / "member")
 
     @property
     def has_settings(self) -> bool:
@@ -156,7 +220,30 @@ class Machine:
 
     def set_settings_aside(self) -> None:
         """Move the settings and the console's accounts, which belong to another cluster."""
-        for path in (self.console_data / "console", self.etc):
+        self._rename_as_old(self.console_data / "console")
+        self._rename_as_old(self.etc)
+
+    def old_settings(self) -> list[Path]:
+        """Return the directories that `set_settings_aside` has made of /etc/keydeck."""
+        return sorted(self.etc.parent.glob(f"{self.etc.name}.until-*"))
+
+    def delete_keys(self) -> None:
+        """Delete all files that Keydeck has written to /etc/keydeck, and set the console's accounts
+        aside."""
+        with self.as_owner_of(self.console_data):
+            # This key decrypts the copy of root's key in the console's database.
+            (self.console_data / "console/encryption-key").unlink(missing_ok=True)
+        self._rename_as_old(self.console_data / "console")
+        for name in ("server", "peer", "root", "console", "backup", "kvctl"):
+            (self.etc / f"{name}.env").unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                shutil.rmtree(self.etc / name)
+        for partial in self.etc.glob(".*.part"):
+            partial.unlink()
+        self._state_file.unlink()
+
+    def _rename_as_old(self, path: Path) -> None:
+        with self.as_owner_of(path.parent):
             if path.exists():
                 move(path, self._unused_path(path.parent, f"{path.name}.until-"))
 

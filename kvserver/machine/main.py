@@ -1,31 +1,36 @@
-"""The command lines of `keydeck init`, `invite`, `join`, `certificate`, `restore` and `refresh`."""
+"""The command lines of `keydeck init` and the other commands of this package."""
 
 from __future__ import annotations
 
 import io
 import os
+import shlex
 import stat
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import click
 
 from kvserver.client import CallFailed
-from kvserver.machine import services
+from kvserver.machine import founding, services
 from kvserver.machine.addresses import client_urls
+from kvserver.machine.aliases import changed_aliases, store_aliases
 from kvserver.machine.applications import certificate_steps
+from kvserver.machine.boot import prepare_boot
 from kvserver.machine.certificates import LIFETIME_SECONDS
 from kvserver.machine.cluster import Cluster
-from kvserver.machine.init import init_steps
+from kvserver.machine.discovery import find_settings
+from kvserver.machine.init import InitRequest, init_steps
 from kvserver.machine.join import invite, join_steps
+from kvserver.machine.leave import plan_leave
 from kvserver.machine.machine import Machine
 from kvserver.machine.refresh import refresh
-from kvserver.machine.restore import Request, remaining_steps, restore_steps
+from kvserver.machine.restore import Request, restore_steps
 from kvserver.machine.restore_sources import Source
-from kvserver.machine.state import Invitation, parse_invitation, to_json
+from kvserver.machine.state import Invitation, State, parse_invitation, to_json
 from kvserver.machine.steps import Step, print_steps, retry, run_steps
 from kvserver.machine.system import System
 from kvserver.platform.clock import local
@@ -56,12 +61,15 @@ BACKUP = click.option(
     help="from now on, back up to this directory, or to this s3:// URL with the shell's AWS_* "
     "variables",
 )
+YES = click.option("--yes", "-y", "is_confirmed", is_flag=True, help="don't ask for confirmation")
 
 
 class MachineSettings(Settings):
     def __init__(self, system: System) -> None:
         super().__init__()
         self.system = system
+        self.next_step: list[str] = []
+        """The lines that say how to continue after a failure or an interruption."""
 
 
 class MachineCommand(click.Command):
@@ -76,8 +84,7 @@ class MachineCommand(click.Command):
             self.callback(Machine(ctx.obj.system), **ctx.params)
         except CallFailed as failure:
             raise CommandFailed(
-                f"{failure_text(failure)}. Check the cluster with `kvctl doctor`, and repeat this "
-                "command"
+                f"{failure_text(failure)}. Check the cluster with `kvctl doctor`"
             ) from None
 
 
@@ -88,25 +95,70 @@ keydeck.command_class = MachineCommand
 def _carry_out(machine: Machine, steps: list[Step], is_dry_run: bool) -> None:
     if is_dry_run:
         print_steps(steps)
-    else:
+        return
+    before = machine.find_state()
+    try:
         run_steps(steps)
-        services.finish(machine)
+    except BaseException:
+        context = click.get_current_context()
+        context.obj.next_step = _next_step(machine, before, context.params["backup_url"])
+        founding.delete_unused_directories(machine)
+        raise
+    services.finish(machine)
+
+
+def _next_step(machine: Machine, before: State | None, backup_url: str) -> list[str]:
+    """Say how to continue a command that has stopped halfway. `before` is its first state."""
+    state = machine.find_state()
+    if state is None or state == before:
+        return []
+    is_new_cluster = before is None or before.settings.cluster_id != state.settings.cluster_id
+    if state.command.startswith("join") or not is_new_cluster or founding.has_old_data(machine):
+        return ["To continue, repeat the command."]
+    option = f" --backup {shlex.quote(backup_url)}" if backup_url else ""
+    return [f"The new cluster has its data. To finish setting it up, run `keydeck init{option}`."]
 
 
 @keydeck.command("init")
 @click.argument("address", default="")
 @NAME
 @BACKUP
+@click.option(
+    "--alias",
+    "aliases",
+    multiple=True,
+    metavar="NAME",
+    help="a further DNS name or IP address for clients; repeatable",
+)
+@click.option(
+    "--from",
+    "location",
+    default="",
+    metavar="SOURCE",
+    callback=refuse_empty,
+    help="start with a copy of the data in this continuous backup, snapshot or data directory",
+)
+@moment_options
 @DRY_RUN
 def init_command(
-    machine: Machine, address: str, name: str, backup_url: str, is_dry_run: bool
+    machine: Machine,
+    location: str,
+    at: str,
+    rev: int,
+    timeline: int,
+    is_dry_run: bool,
+    **options: Any,
 ) -> None:
     """Create a cluster on this machine, with TLS, authentication and the console.
 
-    ADDRESS is the IP address at which members and clients reach this machine. To add or move the
-    backup later, repeat the command with --backup."""
-    with machine.locked():
-        _carry_out(machine, init_steps(machine, address, name, backup_url), is_dry_run)
+    ADDRESS is the IP address at which members and clients reach this machine. With --from, the
+    cluster is an independent copy with new CAs, and its source is only read.
+
+    On a member, the command keeps the cluster, and sets up the console and the backup again. Use
+    that to add or move the backup, or to finish an interrupted `init` or `restore`."""
+    request = InitRequest(source=Source(location, at, rev, timeline), **options)
+    with machine.locked(), init_steps(machine, request) as steps:
+        _carry_out(machine, steps, is_dry_run)
     if not is_dry_run:
         print("To restore after the loss of all machines, keep this file in a safe place:")
         print("  keydeck invite > invitation.json")
@@ -147,8 +199,14 @@ def invite_command(machine: Machine, is_dry_run: bool) -> None:
 @NAME
 @ADDRESS
 @BACKUP
+@click.option(
+    "--discard-writes",
+    "discards_writes",
+    is_flag=True,
+    help="join although this machine has writes that the cluster lacks; they are set aside",
+)
 @DRY_RUN
-def join_command(machine: Machine, is_dry_run: bool, **options: str) -> None:
+def join_command(machine: Machine, is_dry_run: bool, **options: Any) -> None:
     """Make this machine a member of the cluster whose invitation is on standard input.
 
     If it replaces the machine with the console and the backup, it takes over both."""
@@ -200,7 +258,7 @@ def certificate_command(
     cluster = Cluster(invitation.authorities, invitation.settings)
     retry(cluster.health)
     directory = Path(output or name).absolute()
-    with cluster.leader() as client:
+    with cluster.client() as client:
         steps = certificate_steps(
             machine, client, name, prefixes, directory, uses_password=uses_password
         )
@@ -214,6 +272,28 @@ def certificate_command(
     if (directory / "password").exists():
         print(f"  Password   in {directory / 'password'}")
     print(f"  Expires    {expiry:%Y-%m-%d}; repeat this command to renew it")
+
+
+@keydeck.command("alias")
+@click.argument("names", nargs=-1)
+@click.option("--remove", "removes", is_flag=True, help="remove the names instead")
+@DRY_RUN
+def alias_command(
+    machine: Machine, names: tuple[str, ...], removes: bool, is_dry_run: bool
+) -> None:
+    """Add DNS names or IP addresses to the certificates of all members, or list them.
+
+    Clients can then connect through these NAMES, for example to a load balancer."""
+    with machine.locked():
+        state = machine.state
+        settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
+        aliases = changed_aliases(settings.aliases, names, removes=removes)
+        if is_dry_run:
+            print("Nothing was changed. Without --dry-run, the result is:")
+        elif names:
+            store_aliases(machine, Cluster(state.authorities, settings), aliases)
+            print("The other members follow within about a minute.")
+    print(f"Aliases: {', '.join(aliases) or 'none'}")
 
 
 @keydeck.command("restore")
@@ -235,7 +315,13 @@ def certificate_command(
 @NAME
 @ADDRESS
 @BACKUP
-@click.option("--yes", "-y", "is_confirmed", is_flag=True, help="don't ask for confirmation")
+@click.option(
+    "--lost",
+    multiple=True,
+    metavar="IP,…",
+    help="the members at these addresses are destroyed, or will stay stopped",
+)
+@YES
 @DRY_RUN
 def restore_command(
     machine: Machine,
@@ -248,6 +334,7 @@ def restore_command(
     name: str,
     address: str,
     backup_url: str,
+    lost: tuple[str, ...],
     is_confirmed: bool,
     is_dry_run: bool,
 ) -> None:
@@ -255,20 +342,21 @@ def restore_command(
 
     SOURCE is a continuous backup, a snapshot file or a data directory. By default, it is the
     backup of this machine's cluster. The command verifies the data, shows what will be lost, and
-    asks for confirmation."""
+    asks for confirmation. To rehearse, use `keydeck init --from` instead."""
     if not (invitation_path or machine.find_state()):
         raise CommandFailed(
             "this machine has never been a member: add --invitation with the saved output of "
-            "`keydeck invite`. If you have none, run `keydeck init` first; all applications then "
-            "need new certificates"
+            "`keydeck invite`. If you have none, or want an independent copy, use `keydeck init "
+            "ADDRESS --from SOURCE`; all applications then need new certificates"
         )
     if is_local:
         if source:
             raise CommandFailed(
                 "--local can't be combined with SOURCE: choose either --local or a source"
             )
-        source = str(machine.data)
-    request = Request(Source(source, at, rev, timeline), address, name, backup_url, is_dry_run)
+        source = str(founding.local_data(machine))
+    lost_addresses = ",".join(lost).replace(",", " ").split()
+    request = Request(Source(source, at, rev, timeline), address, name, backup_url, lost_addresses)
     invitation = _read_invitation(invitation_path) if invitation_path else invite(machine)
     if invitation_path and not source:
         raise CommandFailed(
@@ -276,28 +364,49 @@ def restore_command(
             f"{local(invitation.created_at):%Y-%m-%d}, it was: "
             f"{invitation.settings.backup_url or 'none'}"
         )
-    with machine.locked():
-        if steps := remaining_steps(machine, invitation, request):
-            _carry_out(machine, steps, is_dry_run)
-            return
-        if is_local and not machine.has_data:
-            raise CommandFailed(f"{machine.data} has no data: use another member, or a backup")
-        with restore_steps(machine, invitation, request) as steps:
-            if not (is_dry_run or is_confirmed):
-                _require_confirmation()
-            _carry_out(machine, steps, is_dry_run)
+    with machine.locked(), restore_steps(machine, invitation, request) as steps:
+        if not (is_dry_run or is_confirmed):
+            _require_confirmation("Replace the cluster's data?")
+        _carry_out(machine, steps, is_dry_run)
 
 
-def _require_confirmation() -> None:
-    print("Replace the cluster's data? [y/N] ", end="", flush=True)
+def _require_confirmation(question: str) -> None:
+    print(f"{question} [y/N] ", end="", flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandFailed("nothing was changed. To restore, answer y, or add --yes")
+        raise CommandFailed("nothing was changed. To go ahead, answer y, or add --yes")
+
+
+@keydeck.command("leave")
+@click.option(
+    "--force",
+    "is_forced",
+    is_flag=True,
+    help="if no quorum responds, leave without removing the member",
+)
+@YES
+@DRY_RUN
+def leave_command(machine: Machine, is_forced: bool, is_confirmed: bool, is_dry_run: bool) -> None:
+    """Retire this machine: remove its member, stop the services, and delete the keys.
+
+    The data is set aside. Afterwards, `keydeck init` or `keydeck join` works here again."""
+    with machine.locked():
+        departure = plan_leave(machine, is_forced=is_forced)
+        if departure.is_last_member:
+            print("This is the last member. The cluster ends, and the keys of its CAs are deleted.")
+            if not (is_dry_run or is_confirmed):
+                _require_confirmation("End the cluster?")
+        if is_dry_run:
+            print_steps(departure.steps)
+            return
+        run_steps(departure.steps)
+    print("\nThis machine is no longer a member.", *departure.notes, sep="\n")
 
 
 @keydeck.command("refresh")
 @click.option("--no-wait", is_flag=True, help="do nothing if another command is running")
+@click.option("--boot", "is_booting", is_flag=True, hidden=True)
 @DRY_RUN
-def refresh_command(machine: Machine, no_wait: bool, is_dry_run: bool) -> None:
+def refresh_command(machine: Machine, no_wait: bool, is_booting: bool, is_dry_run: bool) -> None:
     """Renew this machine's certificates, and follow changes of the members.
 
     A timer runs this command every minute."""
@@ -307,12 +416,21 @@ def refresh_command(machine: Machine, no_wait: bool, is_dry_run: bool) -> None:
         print(f"renewed, and this machine's clients are pointed at {members}.")
         return
     with suppress(BlockingIOError), machine.locked(waits=not no_wait):
-        refresh(machine)
+        if is_booting:
+            prepare_boot(machine)
+        else:
+            refresh(machine)
 
 
 def run_keydeck(arguments: Sequence[str], system: System) -> int:
     """Run a command, and return its exit code."""
-    return run(keydeck, "keydeck", arguments, MachineSettings(system), lambda message: [])
+    settings = MachineSettings(system)
+    try:
+        return run(keydeck, "keydeck", arguments, settings, lambda message: settings.next_step)
+    except SystemExit as signalled:
+        next_step = settings.next_step or ["To continue, repeat the command."]
+        print("\nInterrupted.", *next_step, file=sys.stderr)
+        return int(signalled.code or 0)
 
 
 def main() -> NoReturn:
@@ -322,12 +440,10 @@ def main() -> NoReturn:
     os.environ.setdefault("TMPDIR", "/var/tmp")  # /tmp may be too small for a snapshot
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # shows each step at once through ssh
-    try:
-        with unwinding_on_signals():
-            code = run_keydeck(sys.argv[1:], System())
-    except SystemExit as signalled:
-        print("\nInterrupted. To continue, repeat the command.", file=sys.stderr)
-        code = int(signalled.code or 0)
+    with suppress(PermissionError):
+        os.setgroups([])  # root's groups would still apply in `System.acting_as`
+    with unwinding_on_signals():
+        code = run_keydeck(sys.argv[1:], System())
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)  # gRPC's threads can prevent the interpreter from exiting

@@ -1,39 +1,45 @@
 """`keydeck restore`: replaces a lost cluster by a new one with the same CAs, on this machine.
 
-1. Build a new data directory from a backup, a snapshot or a member's data.
-2. Find the old cluster's members, and refuse to continue if they still have a quorum.
-3. After the user's confirmation, start a cluster with one member (`founding.py`).
+1. Verify the data of a backup, a snapshot or a member.
+2. Refuse if there is a sign that the old cluster runs: a member responds, or its backup grows.
+3. Show what will be lost.
+4. After the user's confirmation, start a cluster with one member (`founding.py`).
+
+A lost machine and a broken network look the same from here. So if the silent members could be a
+working majority, the user must name them as lost. The old cluster is never changed.
 
 The old members' addresses are in the cluster's shared `Settings`. Any copy of those can be
-outdated, so the restore compares the copies in the invitation, on this machine, in the backup, in
-the restored data and on the members that respond.
+outdated, so the restore compares the copies in the invitation, on this machine, in the backup and
+in the restored data.
+
+A restore is never resumed. Until its member has started, it can be repeated from the beginning.
+After that, `keydeck init` sets up the rest.
 """
 
 from __future__ import annotations
 
-import shlex
-import shutil
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from functools import partial
-from pathlib import Path
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
-from kvserver.admin.health.diagnosis import Health
-from kvserver.backup import time_text
-from kvserver.errors import BackupError, KeydeckError
-from kvserver.machine import backups, checks, founding
-from kvserver.machine.addresses import address_of, described
-from kvserver.machine.cluster import find_settings, observe
+from kvserver.admin.health.diagnosis import quorum
+from kvserver.backup import Catalog, time_text
+from kvserver.errors import BackupError
+from kvserver.machine import backups, checks, founding, services
+from kvserver.machine.cluster import observe
+from kvserver.machine.discovery import running_members
 from kvserver.machine.machine import Machine
-from kvserver.machine.restore_sources import Contents, Source, build
-from kvserver.machine.state import Authorities, Invitation, Settings, State, decrypt, newest
+from kvserver.machine.restore_sources import Data, Source, open_source, own_revision
+from kvserver.machine.state import Authorities, Invitation, Settings, decrypt, newest
 from kvserver.machine.steps import Step
-from kvserver.storage.backend.tables import KEY
-from kvserver.storage.mvcc.revision import main_of
 from kvserver.tools.cli.arguments import CommandFailed
-from kvserver.tools.kvutl.database import open_database
+
+STOP = "`systemctl disable --now keydeck`"
+COPY_ADVICE = (
+    "  To rehearse, or to make an independent copy, run `keydeck init ADDRESS --from SOURCE` on a "
+    "spare machine."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,37 +50,22 @@ class Request:
     address: str = ""
     name: str = ""
     backup_url: str = ""
-    is_dry_run: bool = False
-
-    @property
-    def command(self) -> str:
-        """The command line, with only the arguments that choose the data."""
-        source = self.source
-        words = ["restore", source.location] if source.location else ["restore"]
-        options = {"--at": source.at, "--rev": source.revision, "--timeline": source.timeline}
-        for option, value in options.items():
-            if value:
-                words += [option, str(value)]
-        return shlex.join(words)
+    lost_addresses: Collection[str] = ()
 
 
-def remaining_steps(machine: Machine, invitation: Invitation, request: Request) -> list[Step]:
-    """Return the steps that finish an interrupted run of the same restore. The list is empty if the
-    restore must start from the beginning.
+class Copy(NamedTuple):
+    """A copy of a cluster's data, and its last revision."""
 
-    Raises `CommandFailed` or `TargetError` if the location given with `--backup` is unusable."""
-    state = machine.state_with(invitation.authorities)
-    if state is None or state.is_finished or state.command != request.command:
-        return []
-    if founding.is_prepared(machine, state):
-        # The restored data isn't in use yet. Continue only if the restore can't be repeated: its
-        # source was this machine's data directory, and that data is no longer there.
-        if machine.has_data or request.source.location != str(machine.data):
-            return []  # begin again, because the old cluster may have continued meanwhile
-    elif not machine.has_data:
-        return []
-    print(f"Finishing the restore that began at {time_text(state.settings.founded_at)}.")
-    return founding.founding_steps(machine, founding.resumed(machine, state, request.backup_url))
+    description: str
+    cluster_id: int
+    revision: int
+
+
+class OldBackup(NamedTuple):
+    """The old cluster's backup. `catalog` is None if there is none, or if it can't be read."""
+
+    variables: dict[str, str]
+    catalog: Catalog | None
 
 
 @contextmanager
@@ -83,165 +74,220 @@ def restore_steps(
 ) -> Iterator[list[Step]]:
     """Verify the data to restore, print what will be lost, and yield the steps of the restore.
 
-    The caller must run the steps inside the `with` block; otherwise, the prepared data is deleted.
-    Raises `CommandFailed` if a check fails, for example because the old cluster has a quorum.
-    Raises `KeydeckError` or `OSError` if the data is damaged or can't be read."""
+    The caller must run the steps inside the `with` block. Raises `CommandFailed` if a check fails,
+    and `KeydeckError` or `OSError` if the data is damaged or can't be read."""
     authorities = invitation.authorities
     checks.check_replaceable(machine, authorities)
     earlier = machine.state_with(authorities)
-    old_settings = newest(invitation.settings, earlier.settings if earlier else None)
-    # Look for newer settings, because a saved invitation may lack later members and settings, or
-    # name an abandoned backup.
-    old_settings = backups.newest_settings(authorities, old_settings, request.source.location)
-    old_settings = find_settings(authorities, old_settings)
+    old = newest(invitation.settings, earlier.settings if earlier else None)
     name = checks.choose_name(machine, request.name, earlier)
-    address = checks.choose_address(machine, request.address, earlier, old_settings.addresses[0])
+    address = checks.choose_address(machine, request.address, earlier, old.addresses[0])
     checks.check_ports(machine, address, runs_console=True)
     checks.check_clock_is_after(machine, invitation.created_at, "the invitation was made")
+    old_cluster = OldCluster(machine, authorities, address)
+    old_cluster.add_addresses(old, invitation.settings)
+    old_cluster.refuse_running_members()
+    if request.source.is_backup:
+        old = backups.newest_settings(machine, authorities, old, request.source.location)
 
-    cluster = founding.new_cluster(name, address)
-    with _target_directory(machine, founding.id_of(cluster), request.is_dry_run) as target:
-        now = machine.system.now()
-        contents = build(request.source, old_settings.backup, target, cluster, now)
-        print(f"Verified {contents.description}.")
-        print(f"It has revision {contents.revision}. Keys: {contents.key_count:,}.")
-        restored_settings = decrypt(contents.settings_value, authorities)
-        if restored_settings and newest(old_settings, restored_settings) is not old_settings:
-            old_settings = backups.newest_settings(authorities, restored_settings)
-        addresses = {address, *old_settings.addresses, *invitation.settings.addresses}
-        if restored_settings:
-            addresses.update(restored_settings.addresses)
-        addresses.update(machine.peer_addresses())
-        old_settings = find_settings(authorities, old_settings, addresses)
-        addresses.update(old_settings.addresses, old_settings.former_addresses)
-        checks.check_clock_is_after(machine, old_settings.founded_at, "the old cluster began")
-
-        health = observe(authorities, sorted(addresses))
-        revisions = _known_revisions(
-            machine, health, old_settings.backup, has_own_data=earlier is not None
+    with open_source(machine, request.source, old.backup) as data:
+        data.print_summary()
+        restored = decrypt(data.contents.settings_value, authorities)
+        old = newest(old, restored)
+        if not (earlier or request.source.is_backup):
+            old = backups.newest_settings(machine, authorities, old)
+        checks.check_clock_is_after(machine, old.founded_at, "the old cluster began")
+        old_backup = _read_old_backup(machine, old)
+        old_cluster.add_addresses(old, restored)
+        old_cluster.refuse_if_running(old_backup)
+        copies = _find_copies(machine, request.source, data, old_backup)
+        print(*describe_losses(data.contents.revision, restored, copies), sep="\n")
+        require_lost(
+            [old.addresses, old_cluster.recorded_voters()], address, request.lost_addresses
         )
-        print(*describe_losses(contents, revisions, is_own=restored_settings is not None), sep="\n")
-        refuse_working_cluster(health)
-        own_ids = {
-            old_settings.cluster_id,
-            restored_settings.cluster_id if restored_settings else 0,
-        }
-        backup = _continued_backup(machine, old_settings, request.backup_url, own_ids)
-        former_addresses = sorted(addresses - {address})
-        if former_addresses:
-            print(
-                f"Old members that run or return at {', '.join(former_addresses)} will be stopped."
-            )
+        if restored:
+            copies.append(Copy(data.description, restored.cluster_id, data.contents.revision))
 
-        settings = Settings(
+        cluster = founding.new_cluster(name, address)
+        settings = replace(
+            old,
             cluster_id=founding.id_of(cluster),
-            founded_at=max(now, old_settings.founded_at + 1),
+            founded_at=max(machine.system.now(), old.founded_at + 1),
             addresses=[address],
             console_address=address,
-            backup=backup,
-            server_variables=old_settings.server_variables,
-            former_addresses=former_addresses,
+            former_addresses=sorted(old_cluster.addresses - {address}),
+            replaced_revisions=_replaced_revisions(old, copies),
         )
-        state = State(authorities, settings, name, address, request.command)
-        check = partial(_check_still_no_quorum, authorities, sorted(addresses))
+        backup = _continued_backup(machine, settings, old_backup, request.backup_url)
+        settings = replace(settings, backup=backup or old.backup)
+        state = machine.new_state(authorities, settings, name, address, "restore")
         yield [
-            Step("Check again that the old cluster has no quorum", check),
+            founding.preparation_step(machine, cluster, data),
+            Step(
+                "Check again that the old cluster doesn't run",
+                lambda: old_cluster.refuse_if_running(old_backup),
+            ),
             *founding.founding_steps(machine, state),
+            *services.console_machine_steps(machine, backup),
         ]
 
 
-@contextmanager
-def _target_directory(machine: Machine, cluster_id: int, is_dry_run: bool) -> Iterator[Path]:
-    """Yield the path of the new data directory. Afterwards, delete the directory unless the
-    machine's state was saved with the new `cluster_id`."""
-    if is_dry_run:
-        with tempfile.TemporaryDirectory(dir=machine.system.root / "var/tmp") as directory:
-            yield Path(directory, "data")
-        return
-    founding.make_parent_directories(machine)
-    target = founding.prepared_directory(machine, cluster_id)
+class OldCluster:
+    """Looks for signs that the cluster to be replaced still runs. `address` is this machine's."""
+
+    def __init__(self, machine: Machine, authorities: Authorities, address: str) -> None:
+        self._machine = machine
+        self._authorities = authorities
+        self._address = address
+        self._is_own = machine.state_with(authorities) is not None
+        self._first_revision: int | None = None
+        """The revision of this machine's member at the first check; 0 if it didn't respond."""
+        self.addresses = set(machine.peer_addresses() if self._is_own else ())
+        """All addresses at which the cluster has had members."""
+
+    def add_addresses(self, *copies: Settings | None) -> None:
+        for settings in filter(None, copies):
+            self.addresses.update(settings.addresses, settings.former_addresses)
+
+    def recorded_voters(self) -> list[str]:
+        """Return the voters' addresses according to this machine's member, if it has one."""
+        return self._machine.peer_addresses(only_voters=True) if self._is_own else []
+
+    def refuse_if_running(self, backup: OldBackup) -> None:
+        """Raise `CommandFailed` if a member responds, or if the backup still grows."""
+        self.refuse_running_members()
+        if backup.catalog:
+            _refuse_growing_backup(self._machine, backup.variables)
+
+    def refuse_running_members(self) -> None:
+        """Raise `CommandFailed` if a member responds on another machine, or if this machine's
+        member has a quorum or has had one since the first check."""
+        running = running_members(self._authorities, {self._address, *self.addresses})
+        health = observe(self._authorities, running or [self._address])
+        addresses = ", ".join(running)
+        if health.has_quorum:
+            raise CommandFailed(
+                f"the cluster at {addresses} still has a quorum, so nothing was changed.\n"
+                f"{COPY_ADVICE}\n"
+                "  To replace a lost member, use `keydeck join --replace`.\n"
+                "  To finish an interrupted restore, run `keydeck init` on its machine.\n"
+                f"  To give up the cluster's current data, first run {STOP} on all members."
+            )
+        if running.keys() - {self._address}:
+            raise CommandFailed(
+                f"members still run at {addresses}, so nothing was changed. They could form a "
+                "second cluster, and may have later writes.\n"
+                f"  If the quorum is lost for good, run {STOP} there, and repeat this command.\n"
+                f"{COPY_ADVICE}"
+            )
+        if self._first_revision is None:
+            self._first_revision = health.revision
+        if health.revision > self._first_revision:
+            raise CommandFailed(
+                "this machine's member has received writes meanwhile, so nothing was changed: "
+                "check the cluster with `kvctl doctor`"
+            )
+
+
+def require_lost(
+    voter_lists: Sequence[Collection[str]], own_address: str, lost_addresses: Collection[str]
+) -> None:
+    """Raise `CommandFailed` if the voters on other machines could be a majority, unless all of them
+    are in `lost_addresses`. `voter_lists` has the voters' addresses according to each source."""
+    required: set[str] = set()
+    for voters in voter_lists:
+        silent = set(voters) - {own_address}
+        if len(silent) >= quorum(len(voters)):
+            required |= silent
+    if not required.issubset(lost_addresses):
+        raise CommandFailed(
+            f"nothing was changed, because the cluster may still run at "
+            f"{', '.join(sorted(required))}. No member responds there, but if only the network has "
+            "failed, a restore would make a second cluster.\n"
+            "  If you have checked that these members are destroyed or will stay stopped, add "
+            f"`--lost {','.join(sorted(required))}`.\n{COPY_ADVICE}"
+        )
+
+
+def _read_old_backup(machine: Machine, old: Settings) -> OldBackup:
+    """Read the old cluster's backup. A restore doesn't need it, so a failure is only printed."""
+    if not old.backup:
+        return OldBackup({}, None)
     try:
-        yield target
-    finally:
-        state = machine.find_state()
-        if state is None or state.settings.cluster_id != cluster_id:
-            shutil.rmtree(target, ignore_errors=True)
-            with suppress(OSError):  # an interrupted command may have left a directory in it
-                machine.new_data.rmdir()
+        return OldBackup(*backups.find_credentials(machine, old.backup))
+    except BackupError as error:
+        print(f"Warning: The backup may have later writes, but can't be checked: {error}.")
+        return OldBackup(old.backup, None)
 
 
-def _known_revisions(
-    machine: Machine, health: Health, backup: Mapping[str, str], *, has_own_data: bool
-) -> dict[str, int]:
-    """Return the last revision of each copy of the old cluster's data that can be read."""
-    revisions = {}
-    if has_own_data:
-        errors = (CommandFailed, KeydeckError, OSError)
-        with suppress(*errors), open_database(str(machine.data)) as database:
-            position, _ = next(database.newest_first(KEY), (b"", b""))
-            revisions["This machine's data"] = main_of(position)
-    for row in health.rows:
-        if row.member.status:
-            revisions[f"The member {described(row.member)}"] = row.member.status.revision
-    if backup:
-        with suppress(BackupError):
-            last = backups.catalog_of(backup).newest()
-            description = f"The backup {last.target.url}, which ends at {time_text(last.end)},"
-            revisions[description] = last.last_revision
-    return revisions
+def _refuse_growing_backup(machine: Machine, backup: Mapping[str, str]) -> None:
+    if backups.is_being_recorded(machine, backup):
+        raise CommandFailed(
+            f"the cluster is still writing to {backup['BACKUP_URL']}, so it has a quorum, although "
+            f"this machine can't reach it. Nothing was changed: check the network.\n{COPY_ADVICE}"
+        )
 
 
-def describe_losses(contents: Contents, revisions: Mapping[str, int], *, is_own: bool) -> list[str]:
-    """Return the lines that tell the user what a restore of `contents` will lose.
+def _find_copies(machine: Machine, source: Source, data: Data, backup: OldBackup) -> list[Copy]:
+    """Return the copies of the old data that can be read: this machine's, and the backup's."""
+    copies = []
+    if record := machine.member_record():
+        is_local = source.location == str(machine.data)
+        if revision := data.contents.revision if is_local else own_revision(machine):
+            copies.append(Copy("This machine's data", record.cluster_id, revision))
+    if backup.catalog:
+        last = backup.catalog.newest()
+        description = f"The backup {last.target.url}, which ends at {time_text(last.end)},"
+        copies.append(Copy(description, last.cluster_id, last.last_revision))
+    return copies
 
-    `revisions` maps a description of each other copy of the data to its last revision. `is_own`
-    says whether the restored data comes from this cluster."""
+
+def describe_losses(revision: int, settings: Settings | None, copies: Sequence[Copy]) -> list[str]:
+    """Return the lines that tell the user what a restore will lose.
+
+    `revision` and `settings` belong to the restored data. `settings` is None if the data comes from
+    a cluster with other CAs."""
     lines = ["All later changes of keys, users and roles will be lost."]
-    for copy, revision in revisions.items():
-        if revision > contents.revision:
-            lines.append(f"  {copy} has later writes, up to revision {revision}.")
+    for copy in copies:
+        if settings and copy.cluster_id == settings.cluster_id:
+            if copy.revision > revision:
+                lines.append(
+                    f"  {copy.description} has later writes, up to revision {copy.revision}."
+                )
+        elif not settings or copy.revision > settings.replaced_revision(copy.cluster_id):
+            lines.append(
+                f"  {copy.description} has the writes of the cluster {copy.cluster_id:x}, up to "
+                f"revision {copy.revision}."
+            )
     if len(lines) == 1:
         lines.append("  No later write was found, but members that don't respond may have some.")
-    lines += [f"Warning: {warning}" for warning in contents.warnings]
-    if not is_own:
+    if not settings:
         lines.append("Warning: This data seems to come from another cluster.")
     return lines
 
 
-def refuse_working_cluster(health: Health) -> None:
-    """Raise `CommandFailed` if the cluster has a quorum, or only needs an election to get one."""
-    running = [row.member for row in health.rows if row.is_running and not row.member.is_learner]
-    if health.has_quorum or (health.has_member_list and len(running) >= health.quorum):
-        raise CommandFailed(
-            "the cluster still has a quorum, so nothing was changed. To replace its data, run "
-            f"`systemctl disable --now keydeck` on {', '.join(map(address_of, running))}, and "
-            "repeat this command. If only a member is lost, use `keydeck join --replace` instead"
-        )
-
-
-def _check_still_no_quorum(authorities: Authorities, addresses: Sequence[str]) -> None:
-    """Fail if the old cluster has regained its quorum while the command waited for the user."""
-    refuse_working_cluster(observe(authorities, addresses))
+def _replaced_revisions(old: Settings, copies: Sequence[Copy]) -> dict[str, int]:
+    revisions = {f"{old.cluster_id:x}": 0, **old.replaced_revisions}
+    for copy in copies:
+        hex_id = f"{copy.cluster_id:x}"
+        revisions[hex_id] = max(revisions.get(hex_id, 0), copy.revision)
+    return revisions
 
 
 def _continued_backup(
-    machine: Machine, old_settings: Settings, url: str, cluster_ids: set[int]
+    machine: Machine, settings: Settings, old: OldBackup, url: str
 ) -> dict[str, str]:
-    """Return the environment variables for the restored cluster's backup, or {} for no backup.
-
-    The backup is stored at `url`, or at its old location if `url` is empty. `cluster_ids` are the
-    clusters whose backups a new location may already contain."""
-    backup = backups.chosen_backup(machine, old_settings.backup, url, cluster_ids)
-    if not backup:
+    """Return the variables of the restored cluster's backup, which is at `url` or else at its old
+    location. Return {} if no backup can start now."""
+    if old.catalog:
+        checks.check_clock_against_backup(machine, old.catalog.periods)
+    if url:
+        backup = backups.chosen_backup(machine, settings, url)
+        _refuse_growing_backup(machine, backup)
         return backup
-    periods = backups.catalog_of(backup).periods
-    if not periods:
-        return backup
-    checks.check_clock_against_backup(machine, periods)
-    if backups.is_being_recorded(backup):
-        raise CommandFailed(
-            f"the cluster is still writing to {backup['BACKUP_URL']}, so it has a quorum, although "
-            "this machine can't reach it. To replace its data, run `systemctl disable --now "
-            "keydeck` on all members, and repeat this command"
-        )
-    return backup | {backups.RESTORED_FROM: f"{periods[-1].cluster_id:x}"}
+    if old.catalog:
+        try:
+            return backups.chosen_backup(machine, settings)
+        except CommandFailed as problem:
+            print(f"Warning: The backup can't continue: {problem}.")
+    return {}

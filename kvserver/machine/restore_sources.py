@@ -1,5 +1,6 @@
-"""Builds the data directory for `keydeck restore`, from a continuous backup, a snapshot file or
-another data directory. All restored data is read, so damage is found before the user confirms."""
+"""Reads the data for `keydeck restore` and `keydeck init --from`: a continuous backup, a snapshot
+file or a data directory. All data is read before anything changes, so that damage is found early.
+The source itself is never changed."""
 
 from __future__ import annotations
 
@@ -7,26 +8,25 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from kvserver.backup import snapshot_file, time_text
-from kvserver.errors import FatalError
+from kvserver.errors import FatalError, KeydeckError
 from kvserver.machine import backups
+from kvserver.machine.machine import Machine
 from kvserver.machine.state import SETTINGS_KEY
-from kvserver.proto import kv_pb2
+from kvserver.proto import auth_pb2, kv_pb2
 from kvserver.storage.backend.file_lock import read_lock
-from kvserver.storage.backend.tables import KEY
+from kvserver.storage.backend.tables import AUTH_USERS, KEY
 from kvserver.storage.bbolt.backup_file import open_backup
-from kvserver.storage.bbolt.bump import ClockBump
-from kvserver.storage.bbolt.restore import NewCluster, restore
-from kvserver.storage.datadir import DataDir
-from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.datadir import DataDir, holds_etcd_database
+from kvserver.storage.filesystem import RealFileSystem, require_space
 from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 from kvserver.tools.cli.arguments import CommandFailed
-from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.backup import moment_in
 from kvserver.tools.kvutl.database import refuse_compressed
 from kvserver.tools.kvutl.salvage import copy_intact_data
@@ -42,82 +42,123 @@ class Source:
     revision: int = 0
     timeline: int = 0
 
+    @property
+    def is_data_directory(self) -> bool:
+        return bool(self.location) and Path(self.location, "member").is_dir()
+
+    @property
+    def is_backup(self) -> bool:
+        return not (os.path.isfile(self.location) or self.is_data_directory)
+
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """A summary of the restored data."""
+    """A summary of a source's data."""
 
-    description: str
-    warnings: list[str]
     revision: int
     """The revision that the data had in the old cluster."""
     key_count: int
     settings_value: bytes
     """The last value of `SETTINGS_KEY`, if any."""
+    users: list[auth_pb2.User]
 
 
-def build(
-    source: Source, backup: Mapping[str, str], target: Path, cluster: NewCluster, now: float
-) -> Contents:
-    """Restore `source` into the new data directory `target`, and return a summary of the data.
+@dataclass(frozen=True, slots=True)
+class Data:
+    """A source's verified data, in a snapshot file or a database file."""
 
-    `backup` has the settings of the cluster's continuous backup, such as BACKUP_URL. The restored
-    cluster starts at a higher revision, which is computed from the Unix time `now`.
+    path: str
+    """Refers to an open file, so that no other process can put a link in its place."""
+    description: str
+    warnings: list[str]
+    contents: Contents
 
-    Raises `CommandFailed` if `source` is missing or invalid, `KeydeckError` if the data is damaged,
-    and `OSError` if a file operation fails."""
-    bump = ClockBump(now)
-    with _opened(source, backup, target.parent) as (path, description, warnings):
-        with progress_bar(counts_bytes=True) as update:
-            restore(
-                RealFileSystem(),
-                path,
-                DataDir.at(str(target)),
-                cluster,
-                skip_hash_check=_is_data_directory(source.location),
-                bump=bump,
-                on_progress=update,
-            )
-        return _summarize(path, description, warnings)
-
-
-def _is_data_directory(location: str) -> bool:
-    return bool(location) and Path(location, "member").is_dir()
+    def print_summary(self) -> None:
+        print(f"Verified {self.description}.")
+        print(f"It has revision {self.contents.revision}. Keys: {self.contents.key_count:,}.")
+        for warning in self.warnings:
+            print(f"Warning: {warning}")
 
 
 @contextmanager
-def _opened(
-    source: Source, backup: Mapping[str, str], work: Path
-) -> Iterator[tuple[str, str, list[str]]]:
-    """Yield the path of a database with the source's data, its description, and warnings."""
-    location = source.location
-    if not (os.path.isfile(location) or _is_data_directory(location)):
-        url = location or backup.get("BACKUP_URL")
-        if not url:
-            raise CommandFailed(
-                "no backup is known: name a backup or a snapshot file, or add --local to continue "
-                "with this machine's data"
-            )
-        if "://" not in url and not os.path.exists(url):
-            raise CommandFailed(f"{url} doesn't exist: check the path, and mount its storage")
-        catalog = backups.catalog_of(backups.at_url(backup, url))
-        moment = moment_in(catalog, source.at, source.revision, source.timeline)
-        description = f"the state of {time_text(moment.time)} in {moment.target.url}"
-        with snapshot_file(moment, drops_history=True) as (path, restored):
-            yield path, description, list(restored.notes)
-    elif source != Source(location):  # a moment was chosen
+def open_source(machine: Machine, source: Source, backup: Mapping[str, str]) -> Iterator[Data]:
+    """Verify the data of `source`, and yield it. Temporary files are in TMPDIR.
+
+    `backup` has the variables of the cluster's continuous backup, if any. Raises `CommandFailed` if
+    `source` is missing or invalid, `KeydeckError` if the data is damaged, and `OSError` if a file
+    operation fails."""
+    location = source.location or backup.get("BACKUP_URL")
+    if not location:
+        raise CommandFailed(
+            "no backup is known: name a backup or a snapshot file, or add --local to continue "
+            "with this machine's data"
+        )
+    if "://" not in location and not os.path.exists(location):
+        raise CommandFailed(f"{location} doesn't exist: check the path, and mount its storage")
+    if not source.is_backup and source != Source(location):  # a moment was chosen
         raise CommandFailed(
             f"--at, --rev and --timeline need a continuous backup, but {location} is a snapshot "
             "or a data directory"
         )
-    elif os.path.isfile(location):
+    with ExitStack() as files:
+        if source.is_backup:
+            yield _read_backup(machine, source, backups.at_url(backup, location), files)
+        elif source.is_data_directory:
+            yield _read_data_directory(machine, location, files)
+        else:
+            yield _read_snapshot(machine, location, files)
+
+
+def own_revision(machine: Machine) -> int | None:
+    """Return the last revision in this machine's database and log, or None if they can't be
+    read."""
+    errors = (CommandFailed, KeydeckError, OSError)
+    with suppress(*errors), open_source(machine, Source(str(machine.data)), {}) as data:
+        return data.contents.revision
+    return None
+
+
+def _read_backup(
+    machine: Machine, source: Source, backup: Mapping[str, str], files: ExitStack
+) -> Data:
+    _, catalog = backups.find_credentials(machine, backup, waits=True)
+    with backups.as_owner(machine, backup):
+        moment = moment_in(catalog, source.at, source.revision, source.timeline)
+        path, restored = files.enter_context(snapshot_file(moment, drops_history=True))
+    description = f"the state of {time_text(moment.time)} in {moment.target.url}"
+    return Data(path, description, list(restored.notes), _summarize(path, needs_digest=True))
+
+
+def _read_snapshot(machine: Machine, location: str, files: ExitStack) -> Data:
+    with machine.as_owner_of(Path(location)):
         refuse_compressed(location)
-        yield location, f"the snapshot {location}", []
-    else:
-        with tempfile.TemporaryDirectory(dir=work) as directory:
-            data = _copy_if_locked(DataDir.at(location), DataDir.at(directory))
-            losses = copy_intact_data(RealFileSystem(), data, f"{directory}/db")
-            yield f"{directory}/db", f"the data in {location}", [f"{loss}." for loss in losses]
+        path = _keep_open(location, files)
+    return Data(path, f"the snapshot {location}", [], _summarize(path, needs_digest=True))
+
+
+def _read_data_directory(machine: Machine, location: str, files: ExitStack) -> Data:
+    fs = RealFileSystem()
+    data = DataDir.at(location)
+    with machine.as_owner_of(Path(data.member)), tempfile.TemporaryDirectory() as directory:
+        if holds_etcd_database(fs, data):
+            raise CommandFailed(
+                f"{location} is a data directory of etcd: use the file that `etcdctl snapshot "
+                "save` writes instead"
+            )
+        data = _copy_if_locked(data, DataDir.at(directory))
+        with suppress(FileNotFoundError):  # the log alone may be enough
+            require_space(fs, directory, os.path.getsize(data.database))
+        losses = copy_intact_data(fs, data, f"{directory}/db")
+        path = _keep_open(f"{directory}/db", files)
+    warnings = [f"{loss}." for loss in losses]
+    return Data(path, f"the data in {location}", warnings, _summarize(path, needs_digest=False))
+
+
+def _keep_open(path: str, files: ExitStack) -> str:
+    """Return a path to the same file that works until `files` is closed."""
+    descriptor = os.open(path, os.O_RDONLY)
+    files.callback(os.close, descriptor)
+    return f"/dev/fd/{descriptor}"
 
 
 def _copy_if_locked(data: DataDir, copy: DataDir) -> DataDir:
@@ -134,16 +175,18 @@ def _copy_if_locked(data: DataDir, copy: DataDir) -> DataDir:
     return data
 
 
-def _summarize(path: str, description: str, warnings: list[str]) -> Contents:
+def _summarize(path: str, *, needs_digest: bool) -> Contents:
     revision = 1
     settings_value = b""
-    with open_backup(path, needs_digest=False) as database, key_table() as keys:
-        for pairs in dict(database.tables())[KEY.encode()]:
-            for position, record in pairs:
-                revision = main_of(position)
-                kv = kv_pb2.KeyValue.FromString(record)
-                if kv.key == SETTINGS_KEY.encode():
-                    settings_value = kv.value or settings_value
-                if kv.key:  # a record without a key only raised the revision in an earlier restore
-                    keys.set(kv.key, None if is_tombstone(position) else 1)
-        return Contents(description, warnings, revision, keys.count(), settings_value)
+    with open_backup(path, needs_digest=needs_digest) as database, key_table() as keys:
+        tables = dict(database.tables())
+        for position, record in chain.from_iterable(tables[KEY.encode()]):
+            revision = main_of(position)
+            kv = kv_pb2.KeyValue.FromString(record)
+            if kv.key == SETTINGS_KEY.encode():
+                settings_value = kv.value or settings_value
+            if kv.key:  # a record without a key only raised the revision in an earlier restore
+                keys.set(kv.key, None if is_tombstone(position) else 1)
+        rows = chain.from_iterable(tables.get(AUTH_USERS.encode(), ()))
+        users = [auth_pb2.User.FromString(record) for _, record in rows]
+        return Contents(revision, keys.count(), settings_value, users)

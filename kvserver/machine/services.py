@@ -8,7 +8,9 @@ backup. Each service reads its variables from a file in /etc/keydeck, such as `s
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 from kvserver.client import Endpoint
@@ -22,9 +24,10 @@ from kvserver.machine.addresses import (
 )
 from kvserver.machine.certificates import renew_certificates
 from kvserver.machine.machine import CONSOLE_USER, Machine
-from kvserver.machine.state import State
+from kvserver.machine.state import Settings, State
 from kvserver.machine.steps import POLL_SECONDS, NotYet, Step, retry
 from kvserver.machine.system import PROGRAMS
+from kvserver.machine.validation import is_server_variable
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import CommandFailed
 
@@ -33,6 +36,7 @@ MEMBER = "keydeck.service"
 CONSOLE = "keydeck-console.service"
 BACKUP = "keydeck-backup.service"
 TIMER = "keydeck-refresh.timer"
+BOOT_CHECK = "keydeck-boot.service"
 FIRST_BACKUP_SECONDS = 120.0
 BACKUP_DIRECTORY_UNIT = """\
 [Unit]
@@ -42,7 +46,7 @@ After=remote-fs.target
 ReadWritePaths="-{directory}"
 ExecStartPre=sh -c 'test -d "$$BACKUP_URL" || ! echo "$$BACKUP_URL is missing: mount its storage"'
 """
-DIRECTORY_VARIABLES = ("ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE")
+BACKUP_DROP_IN = f"{BACKUP}.d/directory.conf"
 
 
 # Settings
@@ -75,9 +79,18 @@ def server_variables(etc: Path, name: str, address: str) -> dict[str, str]:
 def shared_server_variables(machine: Machine) -> dict[str, str]:
     """Return the variables of `server.env` that new members should have too."""
     state = machine.state
-    own = {*server_variables(machine.etc, state.name, state.address), *DIRECTORY_VARIABLES}
-    own.add("ETCD_LISTEN_CLIENT_HTTP_URLS")
-    return {name: value for name, value in machine.variables("server").items() if name not in own}
+    variables = machine.variables("server")
+    if not variables:  # an interrupted command hasn't written the file yet
+        return state.settings.server_variables
+    own = {
+        *server_variables(machine.etc, state.name, state.address),
+        "ETCD_LISTEN_CLIENT_HTTP_URLS",
+    }
+    return {
+        name: value
+        for name, value in variables.items()
+        if is_server_variable(name) and name not in own
+    }
 
 
 def client_variables(etc: Path, user: str, endpoints: str) -> dict[str, str]:
@@ -89,55 +102,64 @@ def client_variables(etc: Path, user: str, endpoints: str) -> dict[str, str]:
     }
 
 
-def configure_clients(machine: Machine) -> list[str]:
-    """Point kvctl, the console and the backup at the current members. Return the units whose
-    settings have changed."""
-    state = machine.state
-    settings = state.settings
-    endpoints = client_urls(settings.addresses)
-    kvctl = client_variables(machine.etc, "root", endpoints)
-    kvctl["KEYDECK_BACKUP_URL"] = settings.backup_url if state.runs_console else ""  # for `doctor`
-    _set_with_credentials(machine, "kvctl", kvctl)
-    if not state.runs_console:
-        return []
-    changed = []
-    console = {
-        "KEYDECK_ENDPOINTS": endpoints,
-        "KEYDECK_CLUSTER_CERTIFICATES": f"{machine.etc}/console",
-        "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
-        "KEYDECK_BACKUP_URL": settings.backup_url,
-    }
-    if _set_with_credentials(machine, "console", console):
-        changed.append(CONSOLE)
-    if settings.backup:
-        # The value "" removes the variables that the cluster's settings no longer have.
-        backup = dict.fromkeys(backups.shared_variables(machine.variables("backup")), "")
-        backup |= settings.backup
-        backup |= client_variables(machine.etc, "backup", endpoints)
-        backup["BACKUP_METRICS"] = Endpoint(state.address, BACKUP_METRICS_PORT).target
-        if machine.set_variables("backup", backup):
-            changed.append(BACKUP)
+def save_state(machine: Machine, state: State) -> list[str]:
+    """Save the machine's state, and point kvctl, the console and the backup at its cluster. Return
+    the units whose settings have changed."""
+    # Write `backup.env` first. If it were older than the state, it would count as the user's edit.
+    changed = _configure_clients(machine, state)
+    machine.save(state)
     return changed
 
 
-def _set_with_credentials(machine: Machine, program: str, variables: dict[str, str]) -> bool:
-    """Set variables, and replace the credentials with which the program reads the backup."""
-    old = dict.fromkeys(backups.credentials_in(machine.variables(program)), "")
-    new = backups.credentials_in(machine.state.settings.backup)
-    return machine.set_variables(program, old | variables | new)
+def save_settings(machine: Machine, settings: Settings) -> None:
+    save_state(machine, replace(machine.state, settings=settings))
+
+
+def _configure_clients(machine: Machine, state: State) -> list[str]:
+    settings = state.settings
+    endpoints = client_urls(settings.addresses)
+    # `kvctl doctor` and the console check the backup, and look for a second cluster.
+    monitored = {
+        "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
+        "KEYDECK_ENDPOINTS": endpoints,
+        "KEYDECK_FORMER_ENDPOINTS": client_urls(settings.former_addresses),
+        "KEYDECK_BACKUP_URL": settings.backup_url,
+        **backups.credentials_in(settings.backup),
+    }
+    kvctl = client_variables(machine.etc, "root", endpoints)
+    kvctl["KEYDECK_CONSOLE_ADDRESS"] = settings.console_address
+    _replace_shared_variables(machine, "kvctl", kvctl | monitored)
+    if not state.runs_console:
+        return []
+    changed = []
+    console = {"KEYDECK_CLUSTER_CERTIFICATES": f"{machine.etc}/console"}
+    if _replace_shared_variables(machine, "console", console | monitored):
+        changed.append(CONSOLE)
+    backup = settings.backup | client_variables(machine.etc, "backup", endpoints)
+    backup["BACKUP_METRICS"] = Endpoint(state.address, BACKUP_METRICS_PORT).target
+    if _replace_shared_variables(machine, "backup", backup) and settings.backup:
+        changed.append(BACKUP)
+    return changed
+
+
+def _replace_shared_variables(machine: Machine, program: str, variables: dict[str, str]) -> bool:
+    """Set variables, and remove the backup's other shared variables, such as old credentials."""
+    old = dict.fromkeys(backups.shared_variables(machine.variables(program)), "")
+    return machine.set_variables(program, old | variables)
 
 
 def write_units(machine: Machine) -> bool:
     """Write this installation's units, and return whether any has changed."""
-    texts = {
-        path.name: path.read_text().replace("/opt/keydeck/bin", str(PROGRAMS))
+    changes = [
+        _write_unit(machine, path.name, path.read_text().replace("/opt/keydeck/bin", str(PROGRAMS)))
         for path in UNITS.glob("keydeck*")
-    }
-    texts[f"{BACKUP}.d/directory.conf"] = _backup_directory_drop_in(machine.state.settings.backup)
-    header = "# `keydeck refresh` overwrites this file. To change it, use `systemctl edit`.\n"
-    units = machine.system.root / "etc/systemd/system"
-    changes = [machine.write(units / name, header + text, 0o644) for name, text in texts.items()]
+    ]
     return any(changes)
+
+
+def _write_unit(machine: Machine, name: str, text: str) -> bool:
+    header = "# `keydeck` overwrites this file. To change it, use `systemctl edit`.\n"
+    return machine.write(machine.units / name, header + text, 0o644)
 
 
 def _backup_directory_drop_in(backup: Mapping[str, str]) -> str:
@@ -173,19 +195,31 @@ def install(machine: Machine, state: State) -> Step:
     """Return the step that saves `state`, and prepares the services."""
 
     def run() -> None:
-        machine.save(state)
+        save_state(machine, state)
         own = server_variables(machine.etc, state.name, state.address)
         machine.set_variables("server", state.settings.server_variables | own)
-        users = machine.system.root / "etc/sysusers.d/keydeck.conf"
-        machine.write(users, (UNITS / "sysusers.conf").read_text(), 0o644)
-        machine.system.run("systemd-sysusers", users)
+        create_users(machine)
         renew_certificates(machine)
-        configure_clients(machine)
         write_units(machine)
         machine.system.run("systemctl", "daemon-reload")
         machine.system.start(TIMER)
 
     return Step(f"Write certificates and settings to {machine.etc}, and install the units", run)
+
+
+def create_users(machine: Machine) -> None:
+    users = machine.system.root / "etc/sysusers.d/keydeck.conf"
+    machine.write(users, (UNITS / "sysusers.conf").read_text(), 0o644)
+    machine.system.run("systemd-sysusers", users)
+
+
+def uninstall(machine: Machine) -> None:
+    """Stop all services, and delete their units."""
+    for unit in (TIMER, BOOT_CHECK, BACKUP, CONSOLE, MEMBER):
+        machine.system.stop(unit)
+    for name in (BACKUP_DROP_IN, *(path.name for path in UNITS.glob("keydeck*"))):
+        (machine.units / name).unlink(missing_ok=True)
+    machine.system.run("systemctl", "daemon-reload")
 
 
 def start(machine: Machine, unit: str) -> None:
@@ -200,8 +234,7 @@ def check_alive(machine: Machine, unit: str) -> None:
     """Raise `CommandFailed`, with the end of the service's log, if the service has exited."""
     if machine.system.has_exited(unit):
         raise CommandFailed(
-            f"{unit} has stopped. Fix the cause, and repeat this command. Its log ends with:\n"
-            f"{machine.system.last_log_lines(unit)}"
+            f"{unit} has stopped. Its log ends with:\n{machine.system.last_log_lines(unit)}"
         )
 
 
@@ -209,41 +242,44 @@ def console_machine_steps(machine: Machine, backup: Mapping[str, str]) -> list[S
     steps = [Step("Start the console", partial(_start_console, machine))]
     if backup:
         text = f"Start the backup to {backup['BACKUP_URL']}"
-        steps.append(Step(text, partial(_start_backup, machine)))
+        steps.append(Step(text, partial(start_backup, machine)))
     return steps
 
 
-def _wait_for_previous_writer(backup: Mapping[str, str]) -> None:
+def _wait_for_previous_writer(machine: Machine, backup: Mapping[str, str]) -> None:
     """Wait until the replaced machine stops writing to the backup. The next run of `keydeck
     refresh` on that machine stops its backup service."""
 
     def check() -> None:
-        if backups.is_being_recorded(backup):
+        if backups.is_being_recorded(machine, backup):
             raise NotYet(
                 f"another machine still writes to {backup['BACKUP_URL']}: run `systemctl disable "
-                "--now keydeck-backup` there, and repeat this command"
+                "--now keydeck-backup` there"
             )
 
-    if backups.is_being_recorded(backup):
+    if backups.is_being_recorded(machine, backup):
         print("  Waiting for the replaced machine to stop its backup. This can take a minute.")
         retry(check, FIRST_BACKUP_SECONDS)
 
 
-def _start_backup(machine: Machine) -> None:
+def start_backup(machine: Machine) -> None:
+    """Give the backup access to its location, and start it. `backups.chosen_backup` must have
+    checked the location. Raises `CommandFailed` if the service exits."""
     settings = machine.state.settings
     machine.system.stop(BACKUP)
-    _wait_for_previous_writer(settings.backup)
+    _wait_for_previous_writer(machine, settings.backup)
     if directory := backups.directory_of(settings.backup):
         directory.mkdir(mode=0o700, exist_ok=True)
         machine.hand_over(directory, CONSOLE_USER)
-    configure_clients(machine)
-    write_units(machine)
+    if backups.is_on_own_disk(machine, settings.backup):
+        print("  Warning: The backup is on this machine's own disk, and would be lost with it.")
+    _write_unit(machine, BACKUP_DROP_IN, _backup_directory_drop_in(settings.backup))
     machine.system.run("systemctl", "daemon-reload")
     started = SystemClock.wall()
     machine.system.start(BACKUP)
 
     def check_progress() -> None:
-        periods = backups.catalog_of(settings.backup).periods
+        periods = backups.catalog_of(machine, settings.backup).periods
         if any(
             period.cluster_id == settings.cluster_id and period.end > started for period in periods
         ):
@@ -259,7 +295,11 @@ def _start_backup(machine: Machine) -> None:
 
 def _start_console(machine: Machine) -> None:
     machine.system.stop(CONSOLE)
-    configure_clients(machine)
+    is_free = partial(machine.system.is_port_free, "127.0.0.1")
+    if "CONSOLE_PORT" not in machine.variables("console") and not is_free(CONSOLE_PORT):
+        port = next(filter(is_free, count(CONSOLE_PORT)))
+        print(f"  Port {CONSOLE_PORT} is in use, so the console gets port {port}.")
+        machine.set_variables("console", {"CONSOLE_PORT": str(port)})
     start(machine, CONSOLE)
     # Create and print the first password here. If the service printed it, the password would stay
     # in the journal.
@@ -268,22 +308,28 @@ def _start_console(machine: Machine) -> None:
         variables = {"KEYDECK_DATA_DIR": str(machine.console_data), **machine.variables("console")}
         output = machine.system.run(PROGRAMS / "keydeck", "reset-password", variables=variables)
         print(f"  {output.splitlines()[0]}")
-        machine.write(shown, "")
+        with machine.as_owner_of(machine.console_data):
+            shown.parent.mkdir(parents=True, exist_ok=True)
+            shown.touch()
 
 
 def finish(machine: Machine) -> None:
     """Record that the command has ended, and print the result and what to do next."""
-    configure_clients(machine)
     machine.update(is_finished=True)
     state = machine.state
     settings = state.settings
-    tunnel = f"ssh -L {CONSOLE_PORT}:127.0.0.1:{CONSOLE_PORT} {settings.console_address}"
+    console = f"on {settings.console_address}"
+    backup = settings.backup_url or "none; add one with `keydeck init --backup URL`"
+    if state.runs_console:
+        port = machine.variables("console").get("CONSOLE_PORT", CONSOLE_PORT)
+        tunnel = f"ssh -L {port}:127.0.0.1:{port} {state.address}"
+        console = f"http://127.0.0.1:{port}, through `{tunnel}`"
+        if settings.backup and not machine.system.is_enabled(BACKUP):
+            backup = f"not running; when {backup} can be used again, run `keydeck init` here"
     print(f"\n{state.name} is a member of the cluster {settings.cluster_id:x}.")
     print(f"  Endpoints  {client_urls(settings.addresses)}")
-    print(f"  Console    http://127.0.0.1:{CONSOLE_PORT}, through `{tunnel}`")
-    print(f"  Backup     {settings.backup_url or 'none; add one with `keydeck init --backup URL`'}")
-    if state.runs_console and backups.is_on_own_disk(machine, settings.backup):
-        print("Warning: The backup is on this machine's own disk, and would be lost with it.")
+    print(f"  Console    {console}")
+    print(f"  Backup     {backup}")
     if len(settings.addresses) < 3:
         print("It takes three members to survive a failure. To add one, run this on a member:")
         print("  keydeck invite | ssh ADDRESS keydeck join")

@@ -3,6 +3,8 @@
 - `Settings` are shared by all machines, through a key in the cluster.
 - An `Invitation` is the output of `keydeck invite`, with which a new machine joins.
 - `State` is one machine's file /etc/keydeck/machine.json.
+
+A later version may add fields. Each record keeps them in `unknown`, and writes them back.
 """
 
 from __future__ import annotations
@@ -10,16 +12,20 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-from dataclasses import asdict, dataclass, field
-from typing import Any
+import sys
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, TypeVar
 
 from cryptography.fernet import Fernet, InvalidToken
 
+from kvserver.machine import validation
 from kvserver.tls.authority import KeyPair, load_certificate
 from kvserver.tools.cli.arguments import CommandFailed
 
 FORMAT = 1
 SETTINGS_KEY = "/keydeck/settings"
+MALFORMED = (ValueError, TypeError, LookupError, AttributeError)
+"""The errors that JSON of the wrong shape causes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,12 +35,13 @@ class Authorities:
 
     client: KeyPair
     peer: KeyPair
+    unknown: dict[str, Any] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The facts that all machines share. The cluster has them in `SETTINGS_KEY`, and each machine
-    and invitation has a copy."""
+    and invitation has a copy. Raises `InvalidSetting` if a value isn't safe to apply."""
 
     cluster_id: int
     founded_at: float
@@ -51,6 +58,30 @@ class Settings:
     """The addresses of members from before a restore that haven't joined the restored cluster."""
     version: int = 0
     """Grows with each change."""
+    aliases: list[str] = field(default_factory=list)
+    """Further DNS names and IP addresses at which clients reach the members."""
+    replaced_revisions: dict[str, int] = field(default_factory=dict)
+    """Maps the hexadecimal ID of each cluster that a restore has replaced to its last revision that
+    the restore knew of. The user hasn't agreed to lose any later write."""
+    unknown: dict[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        for address in (*self.addresses, *self.former_addresses, self.console_address):
+            validation.check_address(address)
+        for alias in self.aliases:
+            validation.check_alias(alias)
+        validation.check_variables(self.server_variables, validation.is_server_variable)
+        validation.check_variables(self.backup, validation.is_backup_variable)
+        if self.backup:
+            validation.check_backup_url(self.backup_url)
+
+    @property
+    def replaced_ids(self) -> set[int]:
+        return {int(hex_id, 16) for hex_id in self.replaced_revisions}
+
+    def replaced_revision(self, cluster_id: int) -> int:
+        """Return 0 if this cluster hasn't replaced the cluster with that ID."""
+        return self.replaced_revisions.get(f"{cluster_id:x}", 0)
 
     @property
     def backup_url(self) -> str:
@@ -65,15 +96,22 @@ def newest(*copies: Settings | None) -> Settings:
 def encrypt(settings: Settings, authorities: Authorities) -> bytes:
     """Encrypt the settings for storage in `SETTINGS_KEY`, so that a client with access to that key
     can neither read the backup's credentials nor forge settings that root would apply."""
-    return _cipher(authorities).encrypt(json.dumps(asdict(settings)).encode())
+    return _cipher(authorities).encrypt(json.dumps(_to_dict(settings)).encode())
 
 
 def decrypt(value: bytes, authorities: Authorities) -> Settings | None:
     """Return the settings in a value of `SETTINGS_KEY`, or None if the value wasn't encrypted with
-    these `authorities`."""
+    these `authorities`. Invalid settings are reported, and count as None too."""
     try:
-        return Settings(**json.loads(_cipher(authorities).decrypt(value)))
+        return _from_dict(Settings, json.loads(_cipher(authorities).decrypt(value)))
     except InvalidToken:
+        return None
+    except (validation.InvalidSetting, *MALFORMED) as error:
+        print(
+            f"Warning: Ignoring invalid settings in {SETTINGS_KEY}: {error}. They were written "
+            "with the keys of the CAs, so these keys may have leaked.",
+            file=sys.stderr,
+        )
         return None
 
 
@@ -90,6 +128,7 @@ class Invitation:
     settings: Settings
     created_at: float
     """A Unix time."""
+    unknown: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,15 +142,22 @@ class State:
     command: str
     """The last command that set this machine up, such as "join --replace m3"."""
     is_finished: bool = False
-    """Whether that command has run to its end."""
+    """Whether that command has made the member ready for use."""
+    host_names: list[str] = field(default_factory=list)
+    """The machine's DNS names. They are stored, so that a renewal doesn't depend on DNS."""
+    unknown: dict[str, Any] = field(default_factory=dict)
 
     @property
     def runs_console(self) -> bool:
         return self.address == self.settings.console_address
 
 
+Record = TypeVar("Record", Authorities, Settings, Invitation, State)
+
+
 def to_json(record: Invitation | State) -> str:
-    return json.dumps({"format": FORMAT, **asdict(record)}, default=bytes.decode, indent=2) + "\n"
+    values = {"format": FORMAT, **_to_dict(record)}
+    return json.dumps(values, default=bytes.decode, indent=2) + "\n"
 
 
 def parse_invitation(text: str) -> Invitation:
@@ -120,8 +166,8 @@ def parse_invitation(text: str) -> Invitation:
     if not text.strip():
         raise CommandFailed("the invitation is empty: check that `keydeck invite` has succeeded")
     try:
-        return Invitation(**_fields(text))
-    except (ValueError, TypeError, LookupError, AttributeError):
+        return _from_dict(Invitation, _parse(text))
+    except MALFORMED:
         raise CommandFailed(
             "the invitation is damaged; expected the whole output of `keydeck invite`"
         ) from None
@@ -131,25 +177,42 @@ def parse_state(text: str, path: str) -> State:
     """Parse `text`, the content of the state file at `path`. Raises `CommandFailed` if it is
     damaged or from a newer Keydeck."""
     try:
-        return State(**_fields(text))
-    except (ValueError, TypeError, LookupError, AttributeError):
+        return _from_dict(State, _parse(text))
+    except MALFORMED:
         raise CommandFailed(
             f"{path} is damaged: move it away, and run `keydeck join --replace` on this machine"
         ) from None
 
 
-def _fields(text: str) -> dict[str, Any]:
-    fields: dict[str, Any] = json.loads(text)
-    if fields.pop("format") > FORMAT:
+def _to_dict(record: Authorities | Settings | Invitation | State) -> dict[str, Any]:
+    values = asdict(record)
+    del values["unknown"]
+    if isinstance(record, Invitation | State):
+        values["authorities"] = _to_dict(record.authorities)
+        values["settings"] = _to_dict(record.settings)
+    return record.unknown | values
+
+
+def _from_dict(kind: type[Record], values: dict[str, Any]) -> Record:
+    names = {known.name for known in fields(kind)} - {"unknown"}
+    known = {name: value for name, value in values.items() if name in names}
+    unknown = {name: value for name, value in values.items() if name not in names}
+    return kind(**known, unknown=unknown)
+
+
+def _parse(text: str) -> dict[str, Any]:
+    values: dict[str, Any] = json.loads(text)
+    if values.pop("format") > FORMAT:
         raise CommandFailed("the cluster uses a newer Keydeck: upgrade this machine first")
-    pairs = {name: _key_pair(**pair) for name, pair in fields["authorities"].items()}
-    fields["authorities"] = Authorities(**pairs)
-    fields["settings"] = Settings(**fields["settings"])
-    return fields
+    authorities = values["authorities"]
+    pairs = {name: _key_pair(authorities[name]) for name in ("client", "peer")}
+    values["authorities"] = _from_dict(Authorities, authorities | pairs)
+    values["settings"] = _from_dict(Settings, values["settings"])
+    return values
 
 
-def _key_pair(certificate: str, key: str) -> KeyPair:
-    pair = KeyPair(certificate.encode(), key.encode())
+def _key_pair(values: dict[str, str]) -> KeyPair:
+    pair = KeyPair(values["certificate"].encode(), values["key"].encode())
     if load_certificate(pair) is None:
         raise ValueError("the key doesn't match the certificate")
     return pair

@@ -3,6 +3,7 @@ file owners and the network. They are in one class so that tests can replace the
 
 from __future__ import annotations
 
+import ctypes
 import grp
 import os
 import pwd
@@ -11,13 +12,15 @@ import stat
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
 
 from kvserver.machine.addresses import PEER_PORT
+from kvserver.machine.validation import DNS_NAME
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import CommandFailed, os_reason
 
@@ -35,9 +38,9 @@ class System:
     def check(self) -> None:
         """Raise `CommandFailed` unless this process is root, systemd is running, and the services
         can read Keydeck's installation."""
-        if os.geteuid() != 0:
+        if not self.is_root():
             raise CommandFailed("this command needs root: run it with sudo")
-        if not os.path.isdir("/run/systemd/system"):
+        if not (self.root / "run/systemd/system").is_dir():
             raise CommandFailed(
                 "this machine doesn't run systemd; to start members yourself, see "
                 "`kvctl guide clusters`"
@@ -47,6 +50,9 @@ class System:
                 raise CommandFailed(
                     f"{problem}: install Keydeck in /opt/keydeck, with the system's Python"
                 )
+
+    def is_root(self) -> bool:
+        return os.geteuid() == 0
 
     def why_hidden(self, path: Path) -> str:
         """Return why the services can't reach `path`, or "" if they can."""
@@ -76,6 +82,33 @@ class System:
     def set_owner(self, path: Path, user: str, group: str) -> None:
         os.lchown(path, pwd.getpwnam(user).pw_uid, grp.getgrnam(group).gr_gid)
 
+    def user_id(self, name: str) -> int | None:
+        with suppress(KeyError):
+            return pwd.getpwnam(name).pw_uid
+        return None
+
+    def user_name(self, user_id: int) -> str:
+        """Return "" if no user has that ID."""
+        with suppress(KeyError):
+            return pwd.getpwuid(user_id).pw_name
+        return ""
+
+    @contextmanager
+    def acting_as(self, user: str) -> Iterator[None]:
+        """Access files as `user`, in this thread and in the threads that it starts.
+
+        `os.seteuid` isn't used, because it waits for all threads, and one of them may be stuck on
+        a hanging mount."""
+        account = pwd.getpwnam(user)
+        libc = ctypes.CDLL(None)
+        group_before = libc.setfsgid(account.pw_gid)
+        user_before = libc.setfsuid(account.pw_uid)
+        try:
+            yield
+        finally:
+            libc.setfsuid(user_before)
+            libc.setfsgid(group_before)
+
     # Services
 
     def start(self, unit: str) -> None:
@@ -89,6 +122,10 @@ class System:
         """Stop a unit, if it exists, and don't start it at the next boot."""
         if self.is_running(unit) or self.is_enabled(unit):
             self.run("systemctl", "disable", "--now", unit)
+
+    def cancel_start(self, *units: str) -> None:
+        """Keep units from starting during this boot. They stay enabled."""
+        self.run("systemctl", "stop", "--no-block", *units)
 
     def is_enabled(self, unit: str) -> bool:
         return self._property(unit, "UnitFileState") == "enabled"
@@ -116,6 +153,15 @@ class System:
 
     def host_name(self) -> str:
         return socket.gethostname().partition(".")[0]
+
+    def host_names(self) -> list[str]:
+        """Return the names that `hostname` and `hostname --fqdn` print."""
+        name = socket.gethostname()
+        names = {name.lower()}
+        with suppress(OSError, UnicodeError):
+            _, _, _, full_name, _ = socket.getaddrinfo(name, None, flags=socket.AI_CANONNAME)[0]
+            names.add(full_name.lower())
+        return sorted(filter(DNS_NAME.fullmatch, names))
 
     def addresses(self) -> list[str]:
         """Return the IP addresses at which other machines may reach this one."""

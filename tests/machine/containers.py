@@ -79,7 +79,8 @@ class Container:
         upper = f"upperdir={self.directory}/changes,workdir={self.directory}/work"
         _run(f"mount -t overlay overlay -o lowerdir={lower},{upper} {self.root}")
         (self.root / "etc/hostname").write_text(self.name)
-        (self.root / "etc/hosts").write_text("127.0.0.1 localhost\n")
+        hosts = f"127.0.0.1 localhost\n10.0.0.{number} {self.name}.example.com {self.name}\n"
+        (self.root / "etc/hosts").write_text(hosts)
         (self.root / "etc/resolv.conf").write_text("")
         _run(f"ip netns add {self._network}")
         peer = f"peer name eth0 netns {self._network}"
@@ -90,6 +91,11 @@ class Container:
 
     def set_connected(self, is_connected: bool) -> None:
         _run(f"ip -n {self._site.network} link set {self.name} {'up' if is_connected else 'down'}")
+
+    def set_route(self, number: int, *, is_open: bool) -> None:
+        """Block or unblock the way from this machine to one other machine."""
+        action = "delete" if is_open else "add"
+        _run(f"ip -n {self._network} route {action} blackhole 10.0.0.{number}")
 
     def boot(self, *, has_storage: bool = True) -> None:
         self.set_connected(True)

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -17,10 +18,11 @@ from string import Template
 
 import pytest
 
+from kvserver.backup import open_target, read_catalog
 from kvserver.client import Client
 from kvserver.machine import services
 from kvserver.machine.addresses import CONSOLE_PORT
-from kvserver.machine.cluster import root_config
+from kvserver.machine.discovery import root_config
 from kvserver.machine.join import invite
 from kvserver.machine.machine import Machine
 from kvserver.machine.main import run_keydeck
@@ -28,11 +30,9 @@ from kvserver.machine.state import to_json
 from kvserver.machine.system import System
 from kvserver.testing.watchdog import watchdog
 from kvserver.tools.cli.environment_files import parse_variables
-from tests.support.members.servers import PROGRAMS
+from tests.support.members.servers import PROGRAMS, wait_until
 
-
-class Killed(BaseException):
-    """Ends a command, as SIGKILL would."""
+KILLED = 128 + signal.SIGKILL
 
 
 class LocalSystem(System):
@@ -43,6 +43,10 @@ class LocalSystem(System):
         self.clock_offset_seconds = 0.0
         self.output = io.StringIO()
         self.started: set[str] = set()
+        self.cancelled: set[str] = set()
+        self.users: dict[str, int] = {}
+        self.groups: dict[Path, str] = {}
+        """The group of each written file."""
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._killed_at: set[str] | None = None
         for name in ("run", "var/tmp"):
@@ -50,11 +54,11 @@ class LocalSystem(System):
 
     # For tests
 
-    def attempt(self, line: str, stdin: str = "") -> tuple[int, str]:
+    def attempt(self, line: str, stdin: str | io.StringIO = "") -> tuple[int, str]:
         """Run `keydeck` with these arguments, and return its exit code and its output."""
         output = self.output = io.StringIO()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("sys.stdin", io.StringIO(stdin))
+            patch.setattr("sys.stdin", io.StringIO(stdin) if isinstance(stdin, str) else stdin)
             with redirect_stdout(output), redirect_stderr(output):
                 code = run_keydeck(shlex.split(line), self)
         return code, output.getvalue()
@@ -72,16 +76,17 @@ class LocalSystem(System):
         assert self.fingerprint() == before
 
     def keydeck_with_kills(self, line: str, stdin: str = "") -> str:
-        """Kill a command at each operation that it reaches for the first time, and repeat it."""
+        """Interrupt a command at each operation that it reaches for the first time. Repeat it, or
+        run the command that it advises."""
         self._killed_at = set()
-        while True:
-            try:
-                output = self.keydeck(line, stdin)
-            except Killed:
-                continue
-            assert len(self._killed_at) > 5
-            self._killed_at = None
-            return output
+        code, output = self.attempt(line, stdin)
+        while code == KILLED:
+            if advice := re.search(r"Interrupted.*`keydeck (.*)`", output):
+                line = advice[1]
+            code, output = self.attempt(line, stdin)
+        assert code == 0 and len(self._killed_at) > 5, output
+        self._killed_at = None
+        return output
 
     def fingerprint(self) -> object:
         settings = {p: p.read_bytes() for p in self.root.glob("etc/**/*") if p.is_file()}
@@ -97,10 +102,13 @@ class LocalSystem(System):
         for unit in list(self.started):
             self._end(unit, signal.SIGKILL)
 
+    def signal(self, unit: str, number: int) -> None:
+        self._processes[unit].send_signal(number)
+
     def _reach(self, operation: str) -> None:
         if self._killed_at is not None and operation not in self._killed_at:
             self._killed_at.add(operation)
-            raise Killed
+            raise SystemExit(KILLED)
 
     # The interface
 
@@ -122,6 +130,16 @@ class LocalSystem(System):
 
     def set_owner(self, path: Path, user: str, group: str) -> None:
         self._reach(f"write {path.name} while {sorted(self.started)} run")
+        self.groups[path] = group
+
+    def user_id(self, name: str) -> int | None:
+        return self.users.get(name)
+
+    def user_name(self, user_id: int) -> str:
+        return next((name for name, number in self.users.items() if number == user_id), "")
+
+    def cancel_start(self, *units: str) -> None:
+        self.cancelled.update(units)
 
     def start(self, unit: str) -> None:
         self._reach(f"start {unit}")
@@ -173,6 +191,9 @@ class LocalSystem(System):
     def host_name(self) -> str:
         return self.root.name
 
+    def host_names(self) -> list[str]:
+        return [f"{self.root.name}.example.com"]
+
     def addresses(self) -> list[str]:
         return [self.address]
 
@@ -181,3 +202,26 @@ class LocalSystem(System):
 
     def is_port_free(self, address: str, port: int) -> bool:
         return port == CONSOLE_PORT or super().is_port_free(address, port)
+
+
+def members(system: LocalSystem) -> list[str]:
+    with system.client() as client:
+        listed = client.list_members().members
+    return sorted("a learner" if one.isLearner else one.name for one in listed)
+
+
+def put(system: LocalSystem, value: str) -> int:
+    with system.client() as client:
+        return client.put("key", value).header.revision
+
+
+def value(system: LocalSystem) -> str:
+    with system.client() as client:
+        assert client.auth_status().enabled
+        return client.get("key").value.decode()
+
+
+def wait_for_backup(directory: Path) -> None:
+    now = time.time()
+    target = open_target(str(directory))
+    wait_until(lambda: read_catalog(target).newest().end > now + 1, 120, "the backup", 0.2)

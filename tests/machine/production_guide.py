@@ -39,6 +39,7 @@ def replace_with_next_release(wheels: Path) -> None:
 
 def _pattern(line: str) -> str:
     """Return a command without its comment, and without the values that a reader changes."""
+    line = re.sub(r" --lost \S+", "", line)  # the guide's text explains this option
     return re.sub(r'10\.0\.0\.\d|\bm\d\b|"[^"]*"', "…", line.partition("#")[0].strip())
 
 

@@ -2,40 +2,42 @@
 
 from __future__ import annotations
 
+import io
+import json
+import os
 import re
 import socket
 import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from console.main import MACHINE_COMMANDS
-from kvserver.machine import services
+from kvserver.backup import TargetError
+from kvserver.machine import backups, cluster, join, learner, services
 from kvserver.machine.certificates import read_files, renew_certificates
-from kvserver.machine.main import keydeck
-from kvserver.machine.restore import describe_losses, refuse_working_cluster
-from kvserver.machine.restore_sources import Contents
-from kvserver.machine.state import Authorities, Settings, State, decrypt, encrypt, newest
+from kvserver.machine.init import fitting_quota_bytes
+from kvserver.machine.leave import check_removal
+from kvserver.machine.main import keydeck, run_keydeck
+from kvserver.machine.restore import Copy, describe_losses, require_lost
+from kvserver.machine.state import Authorities, Settings, decrypt, encrypt, newest
+from kvserver.machine.system import System
+from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET
 from kvserver.tls.authority import new_authority
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.environment_files import parse_variables, with_variables
+from kvserver.tools.kvctl.doctor import check_refresh
 from tests.machine.local_system import LocalSystem
 from tests.support.members.observations import health_of, responding, silent
 
-SETTINGS = Settings(1, 100.0, [], "", {"BACKUP_URL": "s3://b", "AWS_SECRET_ACCESS_KEY": "hidden"})
+SETTINGS = Settings(
+    1, 100.0, ["10.0.0.1"], "10.0.0.1", {"BACKUP_URL": "s3://b", "AWS_SECRET_ACCESS_KEY": "hidden"}
+)
 
 
 def new_authorities() -> Authorities:
     return Authorities(new_authority("client", time.time()), new_authority("peer", time.time()))
-
-
-@pytest.fixture
-def installed(m1: LocalSystem) -> LocalSystem:
-    """A machine with all files except for the member's data."""
-    settings = replace(SETTINGS, addresses=[m1.address], console_address=m1.address)
-    state = State(new_authorities(), settings, "m1", m1.address, "init", is_finished=True)
-    services.install(m1.machine, state).run()
-    return m1
 
 
 def test_every_command_is_listed_and_has_a_dry_run() -> None:
@@ -59,6 +61,11 @@ def test_dry_run_of_init_creates_nothing(m1: LocalSystem, tmp_path) -> None:
         ("init {address} --backup ''", "--backup is empty"),
         ("init {address} --backup {root}/unmounted/backup", "mount the backup's storage"),
         ("init {address} --backup {root}", "has other files"),
+        ("init {address} --backup /etc/backup", "is a system directory"),
+        ("init {address} --alias etcd:2379", "not a valid alias"),
+        ("init {address} --at yesterday", "need --from"),
+        ("init {address} --from {root}/missing.db", "doesn't exist"),
+        ("leave", "this machine isn't a member"),
         ("join", "the invitation is empty"),
         ("invite", "this machine isn't a member"),
         ("restore", "add --invitation"),
@@ -128,19 +135,219 @@ def test_settings_of_a_restored_cluster_win_over_later_changes_of_the_old_one() 
     assert newest(replace(SETTINGS, version=9), None, restored) == restored
 
 
-@pytest.mark.parametrize("leader_id", [1, 0], ids=["quorum", "election"])
-def test_restore_is_refused_while_a_majority_runs(leader_id: int) -> None:
-    running = [responding(number, leader_id=leader_id) for number in (1, 2)]
-    with pytest.raises(CommandFailed, match="on m1, m2, and repeat"):
-        refuse_working_cluster(health_of([*running, silent(3)]))
-    refuse_working_cluster(health_of([running[0], silent(2), silent(3)]))
+@pytest.mark.parametrize(
+    ("voter_lists", "required"),
+    [(["a"], ""), (["ab", ""], ""), (["b"], "b"), (["abc"], "bc"), (["a", "abcd"], "bcd")],
+)
+def test_silent_majority_must_be_named_as_lost(voter_lists: list[str], required: str) -> None:
+    require_lost(voter_lists, "a", list(required))
+    if required:
+        with pytest.raises(CommandFailed, match=f"`--lost {','.join(required)}`"):
+            require_lost(voter_lists, "a", list(required[1:]))
 
 
-def test_losses_name_only_copies_with_later_writes() -> None:
-    contents = Contents("a file", [], revision=10, key_count=1, settings_value=b"")
-    text = "\n".join(describe_losses(contents, {"m2": 10, "m3": 12}, is_own=False))
-    assert "m3 has later writes, up to revision 12" in text and "m2" not in text
-    assert "another cluster" in text
+def test_losses_name_only_copies_with_other_writes() -> None:
+    settings = replace(SETTINGS, replaced_revisions={"2": 5})
+    copies = [Copy("same", 1, 10), Copy("later", 1, 12), Copy("old", 2, 5), Copy("parallel", 2, 6)]
+    assert describe_losses(10, settings, copies)[1:] == [
+        "  later has later writes, up to revision 12.",
+        "  parallel has the writes of the cluster 2, up to revision 6.",
+    ]
+    assert "another cluster" in describe_losses(10, None, copies)[-1]
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ("init --from backup.db", "needs a machine without a cluster"),
+        ("init --name other", "is already the member m1"),
+        ("init", "has no data"),
+        ("restore --local", "has no data"),
+        ("restore backup.db --local", "can't be combined"),
+        ("alias --remove etcd.example.com", "is not an alias"),
+        ("leave", "To go ahead, answer y"),
+    ],
+)
+def test_mistake_on_a_member_changes_nothing(installed, line: str, reason: str) -> None:
+    installed.refuses(line, reason)
+
+
+def test_restore_refuses_without_a_source_and_with_moved_files(installed: LocalSystem) -> None:
+    machine = installed.machine
+    services.save_settings(machine, replace(machine.state.settings, backup={}))
+    installed.refuses("restore", "no backup is known")
+    machine.set_variables("server", {"ETCD_WAL_DIR": "/wal"})
+    installed.refuses("restore", "sets ETCD_WAL_DIR")
+
+
+def test_half_replaced_data_is_used_only_on_request(installed: LocalSystem) -> None:
+    machine = installed.machine
+    machine.update(command="join", is_finished=False)
+    installed.refuses("init", "`keydeck join` hasn't finished")
+    machine.update(command="restore")
+    (machine.new_data / "1/member").mkdir(parents=True)
+    installed.refuses("restore --local", "has already replaced this machine's data")
+    machine.write(machine.data / "member/wal/0.wal", "")
+    installed.refuses("init", "`keydeck restore` hasn't finished")
+
+
+def test_data_directory_of_etcd_is_refused(m1: LocalSystem, tmp_path) -> None:
+    (tmp_path / "etcd/member/snap").mkdir(parents=True)
+    (tmp_path / "etcd/member/snap/db").write_bytes(bytes(BBOLT_MAGIC_OFFSET) + BBOLT_MAGIC)
+    m1.refuses(f"init {m1.address} --from {tmp_path}/etcd", "etcdctl snapshot save")
+
+
+def test_unusable_invitations_and_states_are_refused(installed, systems) -> None:
+    m2 = systems[1]
+    invitation = json.loads(installed.invitation())
+    m2.refuses("join", "no member responds", json.dumps(invitation))
+    m2.refuses("join", "a newer Keydeck", json.dumps(invitation | {"format": 2}))
+    invitation["authorities"]["peer"]["key"] = invitation["authorities"]["client"]["key"]
+    m2.refuses("join", "the invitation is damaged", json.dumps(invitation))
+    (installed.machine.etc / "machine.json").write_text("{}")
+    installed.refuses("refresh", "machine.json is damaged")
+
+
+@pytest.mark.parametrize(
+    ("command", "stream", "reason"),
+    [("invite", "stdout", "isn't printed"), ("join", "stdin", "expected an invitation")],
+)
+def test_invitation_never_passes_a_terminal(installed, capsys, command, stream, reason) -> None:
+    class Terminal(io.StringIO):
+        def isatty(self) -> bool:
+            return True
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(f"sys.{stream}", Terminal())
+        assert run_keydeck([command], installed)
+    assert reason in capsys.readouterr().err
+
+
+def test_init_refuses_an_early_clock_and_a_hidden_backup(m1, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(m1, "why_hidden", System().why_hidden)
+    m1.refuses(f"init {m1.address} --backup {tmp_path}/backup", "services can't use")
+    m1.clock_offset_seconds = 1_000_000 - time.time()
+    m1.refuses(f"init {m1.address}", "Keydeck's revisions begin")
+
+
+def test_unsuitable_system_is_refused(m1: LocalSystem, monkeypatch) -> None:
+    monkeypatch.setattr(m1, "why_hidden", lambda path: "hidden")
+    monkeypatch.setattr(m1, "is_root", lambda: False)
+    with pytest.raises(CommandFailed, match="needs root"):
+        System.check(m1)
+    monkeypatch.setattr(m1, "is_root", lambda: True)
+    with pytest.raises(CommandFailed, match="doesn't run systemd"):
+        System.check(m1)
+    (m1.root / "run/systemd/system").mkdir(parents=True)
+    with pytest.raises(CommandFailed, match="install Keydeck in /opt"):
+        System.check(m1)
+
+
+def test_backup_refuses_credentials_that_expire(installed: LocalSystem, tmp_path) -> None:
+    settings = replace(SETTINGS, backup=SETTINGS.backup | {"AWS_SESSION_TOKEN": "for an hour"})
+    with pytest.raises(CommandFailed, match="AWS_SESSION_TOKEN is set"):
+        backups.chosen_backup(installed.machine, settings, f"{tmp_path}/backup")
+
+
+def test_stored_key_gives_way_to_the_role_of_the_machine(installed, monkeypatch) -> None:
+    def read_with_role(machine, backup, waits):
+        if backups.credentials_in(backup):
+            raise TargetError("InvalidAccessKeyId")
+
+    monkeypatch.setattr(backups, "catalog_of", read_with_role)
+    for name in backups.credentials_in(os.environ):
+        monkeypatch.delenv(name)
+    find = partial(backups.find_credentials, installed.machine, SETTINGS.backup, may_be_empty=True)
+    assert find()[0] == {"BACKUP_URL": "s3://b"}
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "wrong")
+    with pytest.raises(TargetError, match=r"stored credentials: Invalid.*this shell's: Invalid"):
+        find()
+
+
+def test_backup_does_not_start_while_another_machine_writes(installed, monkeypatch) -> None:
+    monkeypatch.setattr(backups, "is_being_recorded", lambda *_: True)
+    monkeypatch.setattr(services, "FIRST_BACKUP_SECONDS", 0)
+    with pytest.raises(CommandFailed, match="another machine still writes"):
+        services.start_backup(installed.machine)
+    assert services.BACKUP not in installed.started
+
+
+def test_join_refuses_a_closed_peer_port_and_ends_a_stalled_copy(installed, monkeypatch) -> None:
+    machine = installed.machine
+    member = replace(responding(1), peer_urls=(f"https://{installed.address}:2380",))
+    with pytest.raises(CommandFailed, match="Open ports 2379 and 2380"):
+        join._check_peer(machine, cluster.Cluster(new_authorities(), SETTINGS), member)
+    monkeypatch.setattr(services, "check_alive", lambda *_: None)
+    with pytest.raises(CommandFailed, match="no data has arrived"):
+        learner._wait_for_data(machine, total_bytes=1, timeout_seconds=0)
+
+
+def test_cluster_is_not_changed_without_a_fit_member(installed, monkeypatch) -> None:
+    def observed(*members, **fields) -> cluster.Cluster:
+        monkeypatch.setattr(cluster, "observe", lambda *_: replace(health_of(members), **fields))
+        return cluster.Cluster(new_authorities(), SETTINGS)
+
+    with pytest.raises(CommandFailed, match="no quorum"):
+        observed(responding(1), silent(2), has_quorum=False).health()
+    with pytest.raises(CommandFailed, match="no voter responds"):
+        observed(silent(1), responding(2, is_learner=True), has_quorum=True).publish()
+    with pytest.raises(CommandFailed, match="take over as the leader"):
+        observed(responding(1), silent(2), has_quorum=True).remove_member(1)
+    observed(responding(1), alarms=("NOSPACE",))
+    installed.refuses("alias etcd.example.com", "an alarm blocks all writes")
+
+
+def test_timer_does_nothing_during_another_command(installed: LocalSystem) -> None:
+    installed.clock_offset_seconds = 400 * 86400
+    with installed.machine.locked():
+        assert installed.keydeck("refresh --no-wait") == ""
+
+
+def test_console_avoids_a_used_port(installed: LocalSystem, monkeypatch) -> None:
+    monkeypatch.setattr(installed, "is_port_free", lambda address, port: port != 8000)
+    [step] = services.console_machine_steps(installed.machine, {})
+    step.run()
+    assert installed.machine.variables("console")["CONSOLE_PORT"] == "8001"
+
+
+def test_quota_of_a_copy_exceeds_its_data() -> None:
+    assert [fitting_quota_bytes(size) / 2**30 for size in (1000, 2**31 + 1)] == [2, 7]
+
+
+def test_member_does_not_leave_while_the_quorum_needs_it() -> None:
+    health = health_of([responding(1), responding(2), silent(3)])
+    check_removal(health, health.rows[2])
+    with pytest.raises(CommandFailed, match="would have no quorum"):
+        check_removal(health, health.rows[1])
+
+
+def test_forced_leave_deletes_every_key_and_keeps_the_data(installed, systems) -> None:
+    machine = installed.machine
+    addresses = [system.address for system in systems]
+    services.save_settings(machine, replace(machine.state.settings, addresses=addresses))
+    machine.write(machine.console_data / "console/encryption-key", "hidden")
+    machine.write(machine.data / "member/wal/0.wal", "")
+    installed.refuses("leave --yes", "add --force")
+    installed.keydeck("leave --force")
+    files = [path for path in installed.root.rglob("*") if path.is_file()]
+    assert {path.name for path in files} == {"0.wal", "keydeck.conf", "keydeck.lock"}
+    installed.keydeck(f"init {installed.address} --dry-run")
+
+
+def test_writes_use_a_follower_if_the_leader_is_unreachable(monkeypatch) -> None:
+    followers = [replace(responding(n), reached_at=f"https://127.0.0.{n}:2379") for n in (2, 3)]
+    health = replace(health_of([silent(1), *followers]), has_quorum=True)
+    monkeypatch.setattr(cluster, "observe", lambda *_: health)
+    with cluster.Cluster(new_authorities(), SETTINGS).client() as client:
+        assert [endpoint.host for endpoint in client.config.endpoints] == ["127.0.0.2"]
+
+
+@pytest.mark.parametrize(
+    ("timer", "service", "count"),
+    [("active", "inactive", 0), ("active", "failed", 1), ("inactive", "inactive", 1)],
+)
+def test_doctor_reports_a_refresh_that_does_not_work(timer: str, service: str, count: int) -> None:
+    assert len(list(check_refresh(timer, service))) == count
 
 
 def test_changing_variables_keeps_comments_and_other_lines() -> None:

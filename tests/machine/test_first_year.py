@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import sqlite3
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -40,22 +41,33 @@ def refused(machine: Container, command: str, reason: str) -> None:
     assert done.returncode and reason in done.stdout, done.stdout
 
 
+def fired_alerts(machine: Container) -> list[str]:
+    path = machine.root / "var/lib/keydeck/console/console/console.sqlite3"
+    with closing(sqlite3.connect(path)) as database:
+        rows = database.execute("SELECT kind FROM console_alert WHERE fired_at IS NOT NULL")
+        return [kind for (kind,) in rows]
+
+
 def test_cluster_survives_its_first_year(tmp_path: Path) -> None:
     with closing(Site(tmp_path)) as site:
         year = Year(site)
         year.reader.install(site)
         year.set_up()
         year.add_application()
+        year.add_alias()
         year.publish_console()
         year.reboot()
         year.renew_certificates()
         year.upgrade()
         year.restore_keys()
+        year.rehearse()
+        year.restore_in_a_partition()
         year.lose_data_of_a_member()
         year.lose_first_machine()
         year.lose_quorum()
         year.restore_twice()
         year.lose_all_machines()
+        year.retire_console_machine()
         assert not year.reader.untyped
 
 
@@ -149,6 +161,13 @@ class Year:
         refused(shop, f"kvctl --endpoints 10.0.0.1:2379 {files} put /a b", "permission denied")
         self.check(self.m[1])
 
+    def add_alias(self) -> None:
+        self.type(self.m[2], "keydeck alias etcd.example.com")
+        files = "--cacert shop/ca.crt --cert shop/tls.crt --key shop/tls.key"
+        for name in ("m3.example.com", "etcd.example.com"):
+            curl = f"curl -fsS {files} --resolve {name}:2379:10.0.0.3 https://{name}:2379/health"
+            wait(lambda curl=curl: self.m[9].succeeds(curl), f"m3 has the name {name}")
+
     def publish_console(self) -> None:
         m1 = self.m[1]
         m1.run(
@@ -212,6 +231,41 @@ class Year:
         self.type(m1, "kvctl import shop.ndjson --yes")
         self.check(m1)
 
+    def rehearse(self) -> None:
+        kept = self.keys(self.m[1])
+        moment = self.backed_up_time()
+        spare = self.site.new_machine(8)
+        (spare.root / "root/invitation.json").write_text(self.invitation)
+        spare.set_connected(False)
+        restore = "keydeck restore /mnt/backup/keydeck --invitation invitation.json --yes"
+        refused(spare, f"{restore} --backup /srv/drill", "is still writing to")
+        spare.set_connected(True)
+        self.type(spare, f'keydeck init 10.0.0.8 --from /mnt/backup/keydeck --at "{moment}"')
+        assert kept <= self.keys(spare)
+        self.type(spare, "keydeck leave", answer="y\n")
+        spare.destroy()
+        self.check(self.m[1])
+
+    def restore_in_a_partition(self) -> None:
+        """Wrongly give up the majority on the cut-off console machine, and then keep it."""
+        m1, m2, m3 = (self.m[number] for number in (1, 2, 3))
+        self.m[9].set_route(1, is_open=False)  # the application stays with the majority
+        m1.set_connected(False)
+        self.type(m1, STOP)
+        refused(m1, "keydeck restore --local --yes", "--lost 10.0.0.2,10.0.0.3")
+        m1.run("keydeck restore --local --yes --lost 10.0.0.2,10.0.0.3 --backup /srv/minority")
+        m1.set_connected(True)
+        for machine in (m1, m2, m3):
+            machine.run("systemctl start keydeck-refresh; systemctl is-active keydeck")
+            refused(machine, "kvctl doctor", "A second cluster")
+        wait(lambda: "two-clusters" in fired_alerts(m1), "the console's alert")
+        self.type(m1, STOP)
+        join = "keydeck invite | ssh 10.0.0.1 keydeck join --replace m1"
+        refused(m2, join, "--discard-writes")
+        m2.run(f"{join} --discard-writes")
+        self.m[9].set_route(1, is_open=True)
+        self.check(m1)
+
     def lose_data_of_a_member(self) -> None:
         m3 = self.m[3]
         m3.run(
@@ -241,8 +295,9 @@ class Year:
         self.backed_up_time()
         self.m[3].destroy()
         self.m[4].destroy()
-        wait(lambda: m2.succeeds("keydeck restore --local --dry-run"), "the quorum is gone")
-        self.restore(m2, "keydeck restore --local", kept)
+        command = "keydeck restore --local --lost 10.0.0.3,10.0.0.4"
+        wait(lambda: m2.succeeds(f"{command} --dry-run"), "the quorum is gone")
+        self.restore(m2, command, kept)
         self.join(m2, 3, 5)
         self.check(m2)
         follows = "grep -q 10.0.0.5 /proc/$(systemctl show -P MainPID {})/environ"
@@ -254,7 +309,7 @@ class Year:
         """Go back too far, and then to a later time of the cluster that was replaced."""
         m2, m3, m5 = (self.m[number] for number in (2, 3, 5))
         early = self.keys(m2)
-        m2.run("kvctl snapshot save backup.db --endpoints 10.0.0.2:2379")
+        m2.run("kvctl snapshot save backup.db")
         m2.run("kvctl put /shop/orders/later paid")
         late = self.keys(m2)
         later = self.backed_up_time()
@@ -263,18 +318,22 @@ class Year:
         m3.power_off()
         m5.power_off()
         self.type(m2, STOP)
-        self.restore(m2, "keydeck restore backup.db", early)
+        self.restore(m2, "keydeck restore backup.db --lost 10.0.0.3,10.0.0.5", early)
         assert "/shop/orders/later" not in self.keys(m2)
 
         # The old members return, and could form a quorum.
         for machine in (m3, m5):
             machine.boot()
-            wait(lambda m=machine: not m.succeeds("systemctl is-enabled keydeck"), "it stops")
+            machine.attempt("systemctl is-system-running --wait")
+            assert "doesn't start" in machine.run("journalctl --boot -u keydeck-boot")
+            machine.run("systemctl is-enabled keydeck")
             assert not machine.succeeds("journalctl --boot -u keydeck | grep 'restarting local'")
         self.type(m2, STOP)
         self.restore(m2, f'keydeck restore --at "{later}"', late)
         assert "/shop/orders/mistake" not in self.keys(m2)
-        self.join(m2, 3, 5)
+        # These two may have had a write that didn't reach m2 before the power failed.
+        for number in (3, 5):
+            m2.run(f"keydeck invite | ssh 10.0.0.{number} keydeck join --discard-writes")
         assert list(m3.root.glob("var/lib/keydeck/server/set-aside/*/member/snap/db"))
         self.check(m2)
 
@@ -286,8 +345,30 @@ class Year:
         m6 = self.site.new_machine(6)
         refused(m6, "keydeck init 10.0.0.6 --backup /mnt/backup/keydeck", "keydeck restore")
         (m6.root / "root/invitation.json").write_text(self.invitation)
-        self.restore(m6, "keydeck restore /mnt/backup/keydeck --invitation invitation.json", kept)
+        command = "keydeck restore /mnt/backup/keydeck --invitation invitation.json"
+        self.restore(m6, f"{command} --lost 10.0.0.2,10.0.0.3,10.0.0.5", kept)
         self.type(m6, STOP)
         self.restore(m6, "keydeck restore", kept)
+        self.type(m6, STOP)
+        set_aside = m6.run("ls -d /var/lib/keydeck/server/set-aside/*").strip()
+        self.restore(m6, f'keydeck restore "{set_aside}"', kept)
         self.join(m6, 1, 7)
         self.check(m6)
+
+    def retire_console_machine(self) -> None:
+        m1, m6 = self.m[1], self.m[6]
+        assert "run `keydeck init` on 10.0.0.1" in self.type(m6, "keydeck leave")
+        assert not m6.succeeds("systemctl list-units --state=active | grep keydeck")
+        assert not m6.succeeds("grep -r 'PRIVATE KEY' /etc/keydeck /var/lib/keydeck")
+        wait(lambda: "backup-overdue" in m1.attempt("kvctl doctor -w json").stdout, "a finding")
+        self.type(m1, "keydeck init")
+        self.check(m1, members=2)
+
+        # Root doesn't follow the console's link, and `doctor` notices a failing timer.
+        database = "/var/lib/keydeck/console/console/console.sqlite3"
+        m1.run(f"systemctl stop keydeck-console; mv {database}* .")
+        m1.run(f"ln -s /root/console.sqlite3 {database}")
+        assert not m1.succeeds("keydeck reset-password --data-dir /var/lib/keydeck/console")
+        m1.run("echo BACKUP_URL=/etc >> /etc/keydeck/backup.env")
+        refused(m1, "systemctl start keydeck-refresh", "failed")
+        refused(m1, "kvctl doctor", "`keydeck refresh` on this machine has failed")

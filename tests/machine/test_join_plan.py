@@ -52,6 +52,7 @@ REFUSALS = {
         replace(PROMOTED, is_finished=True),
         "already the member m4",
     ),
+    "removal of the last voter": ([responding(3)], IN_PLACE, "It is the last voter"),
     "other learner": ([*TWO, responding(3, is_learner=True)], NEW, "hasn't finished joining"),
 }
 

@@ -21,6 +21,12 @@ from console.web.access import ConsoleRequest
 from console.web.layout import page_context
 
 JOIN_COMMAND = "keydeck invite | ssh ADDRESS keydeck join"
+LEAVE_POINTS = (
+    "Its machine keeps the cluster's keys until you run “keydeck leave” there.",
+    "If that machine runs this console and the backup, run “keydeck init” on another member to "
+    "continue them.",
+)
+"""The further consequences of removing a member from a cluster of `keydeck init`."""
 CLUSTER_SIZES = (1, 3, 5, 7)
 """The cluster sizes to suggest. They are odd: 4 members tolerate no more failures than 3."""
 

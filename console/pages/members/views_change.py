@@ -6,6 +6,7 @@ user must also give a reason for the audit log."""
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from django.contrib import messages
@@ -18,7 +19,7 @@ from console.cluster_api import ClusterError, OutcomeUnknown, membership
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
-from console.pages.members.managed import unless_from_init, unless_managed
+from console.pages.members.managed import LEAVE_POINTS, unless_from_init, unless_managed
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.forms import Form
@@ -138,11 +139,14 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 @forms.with_member
 def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
+    plan = plan_remove(health, row)
+    if request.cluster.is_from_init:
+        plan = replace(plan, points=(*plan.points, *LEAVE_POINTS))
     page = ChangePage(
         request,
         health,
         "remove",
-        plan_remove(health, row),
+        plan,
         row=row,
         title=f"Remove {member.label}",
         heading=f"Remove {member.label} from {request.cluster.name}?",

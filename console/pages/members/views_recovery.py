@@ -33,6 +33,7 @@ from kvserver.backup import Period, time_text
 from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 
 TOOLS = {Server.KEYDECK: "kvutl", Server.ETCD: "etcdutl"}
+OTHER_CLUSTER = ("other-cluster", "two-clusters")
 REJECTIONS = ("certificate-rejected", "credentials-rejected")
 
 
@@ -77,19 +78,18 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     # The page warns if another backup has a higher revision than the survivor or the chosen backup.
     lowest_revision = min(filter(None, [revision, survivor_revision]), default=0)
     first_member = next((row.member for row in (*running, *health.rows) if row.member.name), None)
+    other_cluster = next((found for found in health.findings if found.id in OTHER_CLUSTER), None)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
         "silent": down_voters,
         "finding": health.quorum_finding,
         "rejections": [finding for finding in health.findings if finding.id in REJECTIONS],
-        "other_cluster": next(
-            (finding for finding in health.findings if finding.id == "other-cluster"), None
-        ),
+        "other_cluster": other_cluster,
         "lowest_revision": lowest_revision,
         "higher_backups": _backups_above(lowest_revision, snapshots, spans),
         "survivors": [row.member.label for row in survivors],
-        "is_silent": health.has_finding("no-response") and not health.has_finding("other-cluster"),
+        "is_silent": health.has_finding("no-response") and not other_cluster,
         "survivor": survivor,
         "survivor_commands": _force_new_cluster_commands(
             survivor, poll.servers(survivor.member if survivor else None)

@@ -71,12 +71,13 @@ METRICS = (
 )
 
 
-def examine(client: Client, seconds: float) -> Health:
+def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
     """Diagnose a cluster with its metrics, certificates and settings.
 
     This can take several seconds: it waits for an election to end, checks that lagging voters make
-    progress, and measures the disks' latency. `seconds` is each request's timeout."""
-    observer = Observer(client, guard=EndpointGuard(client))
+    progress, and measures the disks' latency. `seconds` is each request's timeout. Without
+    `cluster_id`, the cluster at most of the endpoints is diagnosed."""
+    observer = Observer(client, guard=EndpointGuard(client, cluster_id))
     observation = observer.observe_progress(seconds)
     while diagnose(observation).has_finding("election"):
         threading.Event().wait(REPEAT_SECONDS)

@@ -1,12 +1,15 @@
 """`kvctl doctor`, which diagnoses a cluster's problems and suggests fixes.
 
 A *finding* is the result of one check, good or bad. Most checks are in `admin/health`. This module
-adds the checks of the backup and of the number of keys, and prints all findings.
+adds the checks of the backup and of the number of keys, and prints all findings. On a machine of
+`keydeck init`, it also checks the machine's timer, and looks for a second cluster.
 """
 
 from __future__ import annotations
 
+import os
 import shlex
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -16,7 +19,9 @@ import click
 from kvserver import guides
 from kvserver.admin.health.diagnosis import Finding, Severity
 from kvserver.admin.health.revision_check import check_revisions
-from kvserver.client import CallFailed
+from kvserver.admin.health.second_cluster import find_second_cluster, with_second_cluster
+from kvserver.client import CallFailed, ClientConfig
+from kvserver.client.waiting import in_thread
 from kvserver.errors import KeydeckError
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
@@ -24,6 +29,8 @@ from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
 BACKUP_AGE_SECONDS_MAX = 60
+BACKUP_READ_SECONDS = 30
+REFRESH = "keydeck-refresh"
 KEYS_COUNTED_MAX = 1_000_000
 MANY_KEYS = 100_000
 PREFIX_SHARE_MAX = 0.5
@@ -50,17 +57,52 @@ def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> No
     from kvserver.admin.health.doctor_checks import examine
 
     connection = Connection(settings, signs_in=False)
-    health = examine(connection.client, settings.command_timeout)
+    config = connection.client.config
+    cluster_id = _cluster_id_of_machine(config)
+    health = examine(connection.client, settings.command_timeout, cluster_id)
+    if cluster_id:
+        former_urls = filter(None, os.environ.get("KEYDECK_FORMER_ENDPOINTS", "").split(","))
+        health = with_second_cluster(health, find_second_cluster(config, cluster_id, former_urls))
     findings = list(health.findings)
+    if cluster_id:
+        findings += check_refresh(_unit_state(f"{REFRESH}.timer"), _unit_state(REFRESH))
     if health.has_quorum and health.leader:
         findings = [*check_revisions(connection.client, health), *findings]
         findings += check_prefixes(connection)
     if backup:
-        findings.append(check_backup(backup))
+        findings.append(check_backup(backup, cluster_id))
     findings.sort(key=lambda finding: -finding.severity)
     connection.output.show(_lines(findings), data=[_fields(finding) for finding in findings])
     if any(finding.severity is not Severity.OK for finding in findings):
         click.get_current_context().exit(EXIT_FAILED)
+
+
+def _cluster_id_of_machine(config: ClientConfig) -> int:
+    """Return the ID of this machine's cluster, which `keydeck init` has put into kvctl's defaults.
+    Return 0 on other machines, or if the user has chosen the endpoints of another cluster."""
+    members = os.environ.get("KEYDECK_ENDPOINTS", "").split(",")
+    if any(str(endpoint) in members for endpoint in config.endpoints):
+        return int(os.environ.get("KEYDECK_CLUSTER_ID", "0"), 16)
+    return 0
+
+
+def _unit_state(unit: str) -> str:
+    command = ["systemctl", "is-active", unit]
+    return subprocess.run(command, capture_output=True, text=True).stdout.strip()
+
+
+def check_refresh(timer_state: str, service_state: str) -> Iterator[Finding]:
+    """Report if `keydeck refresh` doesn't work on this machine. The states are systemd's."""
+    if timer_state != "active":
+        summary = "The timer of `keydeck refresh` is stopped on this machine."
+        command = f"systemctl enable --now {REFRESH}.timer"
+    elif service_state == "failed":
+        summary = "The last `keydeck refresh` on this machine has failed."
+        command = f"journalctl -u {REFRESH} -n 20"
+    else:
+        return
+    advice = "Without it, this machine's certificates expire, and it misses changes of the members."
+    yield Finding("refresh-failed", Severity.WARN, "Refresh failed", summary, advice, command)
 
 
 def _lines(findings: Sequence[Finding]) -> Iterator[str]:
@@ -86,17 +128,31 @@ def _fields(finding: Finding) -> dict[str, object]:
     } | {name: text for name, text in advice.items() if text}
 
 
-def check_backup(url: str) -> Finding:
-    """Check that the continuous backup at `url` can restore a recent moment."""
+def check_backup(url: str, cluster_id: int = 0) -> Finding:
+    """Check that the continuous backup at `url` can restore a recent moment. `cluster_id` is the ID
+    of this machine's cluster of `keydeck init`, or 0."""
     from kvserver.backup import open_target, read_catalog
 
     advice = "Check that `kvctl backup run` is running, and read its log."
+    if cluster_id:
+        advice = (
+            f"On {os.environ.get('KEYDECK_CONSOLE_ADDRESS')}, read `journalctl -u keydeck-backup`; "
+            "`keydeck init` there starts the backup again. If that machine is no longer a member, "
+            "run `keydeck init` on another member."
+        )
     try:
-        catalog = read_catalog(open_target(url))
+        catalog = in_thread(lambda: read_catalog(open_target(url))).result(BACKUP_READ_SECONDS)
         period = catalog.newest()
         moment = period.at_revision(period.last_revision)
-    except KeydeckError as error:
-        summary = f"The backup at {url} can't be read: {error}"
+    except (KeydeckError, TimeoutError) as error:
+        reason = str(error) or f"no response for {BACKUP_READ_SECONDS} s"
+        summary = f"The backup at {url} can't be read: {reason}"
+        advice = f"Check that this machine has access to the storage. {advice}"
+        return Finding("backup-failed", Severity.DANGER, "Backup failed", summary, advice)
+    if cluster_id and period.cluster_id != cluster_id:
+        summary = (
+            f"The backup at {url} ends with the data of another cluster, {period.cluster_id:x}."
+        )
         return Finding("backup-failed", Severity.DANGER, "Backup failed", summary, advice)
     age_seconds = max(0, SystemClock().wall() - moment.time)
     summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."

@@ -7,15 +7,19 @@ from pathlib import Path
 import pytest
 from django.urls import reverse
 
+from console.domain.alerts import cluster_problems
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import LOCAL, Cluster
 from console.monitoring.continuous_backup import backup_state
+from console.monitoring.sampler import sampler
 from console.serving.first_start import register_connection
 from kvserver.backup import delete_timeline, open_target, save_snapshot
 from kvserver.client import Client
+from kvserver.testing.ports import free_ports
 from tests.backup.helpers import write_series
 from tests.console.support.pages import counts, states, texts
+from tests.support.members.servers import wait_until
 
 
 def page(name: str) -> str:
@@ -24,7 +28,8 @@ def page(name: str) -> str:
 
 @pytest.fixture
 def local(cluster: Cluster, settings, tmp_path: Path) -> Cluster:
-    settings.CLUSTER_ID = "abc"
+    with Client(cluster.endpoint_list) as client:
+        settings.CLUSTER_ID = f"{client.status().header.cluster_id:x}"
     settings.BACKUP_URL = str(tmp_path / "backup")
     settings.CONSOLE_DIR = tmp_path
     settings.SNAPSHOT_DIR = tmp_path / "snapshots"
@@ -48,6 +53,18 @@ def test_several_timelines_are_reported_until_one_is_left(local: Cluster) -> Non
     assert "a choice between timelines" in backup_state(local).error
     delete_timeline(target, 1, 3000)
     assert backup_state(local).error == ""
+
+
+def test_other_cluster_at_a_former_address_is_a_problem(local: Cluster, settings) -> None:
+    settings.FORMER_ENDPOINTS = local.endpoint_list
+    settings.CLUSTER_ID = "abc"
+    local.endpoints = f"http://127.0.0.1:{free_ports(1)[0]}"
+    local.save()
+
+    def problems() -> list[str]:
+        return [problem.kind for problem in cluster_problems(sampler.poll(local).health)]
+
+    wait_until(lambda: "two-clusters" in problems(), 60, "the problem")
 
 
 def test_pages_for_members_show_join(local: Cluster, as_admin) -> None:

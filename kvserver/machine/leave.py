@@ -1,0 +1,99 @@
+"""`keydeck leave`: retires this machine.
+
+It removes the member from the cluster, stops the services, sets the data aside, and deletes the
+keys. The state file is deleted last, so that an interrupted command can be repeated."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from kvserver.admin.health.diagnosis import Health, MemberHealth
+from kvserver.admin.health.membership_plan import plan_remove
+from kvserver.machine import services
+from kvserver.machine.addresses import address_of, described
+from kvserver.machine.cluster import Cluster, observe
+from kvserver.machine.discovery import find_settings
+from kvserver.machine.machine import Machine
+from kvserver.machine.steps import Step, retry
+from kvserver.tools.cli.arguments import CommandFailed
+
+
+@dataclass(frozen=True, slots=True)
+class Departure:
+    """The plan of `keydeck leave`. `notes` say what the user should do afterwards."""
+
+    steps: list[Step]
+    notes: list[str]
+    is_last_member: bool
+
+
+def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
+    """Check the cluster, and plan `keydeck leave`. Raises `CommandFailed` if the cluster may still
+    need this member. With `is_forced`, a cluster without a quorum doesn't prevent leaving."""
+    state = machine.state
+    settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
+    addresses = {*settings.addresses, *machine.peer_addresses()}
+    health = observe(state.authorities, sorted(addresses), settings.cluster_id)
+    steps = []
+    if health.has_quorum and health.has_member_list:
+        voters = {address_of(row.member) for row in health.rows if not row.member.is_learner}
+        own = _own_member(machine, health)
+        if own and voters != {state.address}:
+            check_removal(health, own)
+            remove = partial(_remove, machine, Cluster(state.authorities, settings), own.member.id)
+            steps.append(Step(f"Remove {described(own.member)} from the cluster", remove))
+    else:
+        voters = addresses
+        if state.address in settings.addresses and len(voters) > 1 and not is_forced:
+            raise CommandFailed(
+                "no quorum of the cluster responds, so this member can't be removed, and the "
+                "cluster may need it. Check the network, and start the stopped members. If the "
+                "member was already removed, or the cluster was replaced, add --force"
+            )
+    steps += [
+        Step("Stop the services, and remove their units", partial(services.uninstall, machine)),
+        Step(f"Set the data aside in {machine.old_data}", machine.set_data_aside),
+        Step(f"Delete the keys and settings in {machine.etc}", machine.delete_keys),
+    ]
+    others = sorted(voters - {state.address})
+    notes = []
+    if others and settings.console_address == state.address:
+        notes.append(
+            "The console and the backup ran here. To continue them, run `keydeck init` on "
+            f"{' or '.join(others)}."
+        )
+    if health.has_quorum and 0 < len(others) < 3:
+        notes.append("The cluster has fewer than three members, so it survives no failure.")
+    for directory in machine.old_settings():
+        notes.append(f"{directory} has the keys of an earlier cluster. Delete it if it is unused.")
+    return Departure(steps, notes, is_last_member=not others)
+
+
+def _own_member(machine: Machine, health: Health) -> MemberHealth | None:
+    """Return this machine's member, or None if it was removed. If the machine's address has
+    changed, a successor may have the old address, so the member's ID decides."""
+    address = machine.state.address
+    record = machine.member_record()
+    for row in health.rows:
+        if record and row.member.id == record.member_id:
+            return row
+        if address_of(row.member) == address and address in machine.system.addresses():
+            return row
+    return None
+
+
+def check_removal(health: Health, row: MemberHealth) -> None:
+    """Raise `CommandFailed` if removing a member would endanger the quorum."""
+    for check in plan_remove(health, row).unmet:
+        if check.is_required:
+            raise CommandFailed(
+                f"{row.member.label} can't leave now. {check.text}. See `kvctl doctor`"
+            )
+
+
+def _remove(machine: Machine, cluster: Cluster, member_id: int) -> None:
+    # Save the current addresses first. They lead to the cluster after this member has stopped.
+    services.save_settings(machine, retry(cluster.publish))
+    retry(partial(cluster.remove_member, member_id))
+    services.save_settings(machine, retry(cluster.publish))

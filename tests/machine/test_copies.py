@@ -1,0 +1,161 @@
+"""Rehearsals, partitions and other cases with two clusters. The members are real."""
+
+from __future__ import annotations
+
+import io
+import re
+import signal
+from dataclasses import replace
+
+import pytest
+
+from kvserver.admin.health.second_cluster import find_second_cluster
+from kvserver.client import CallFailed, Client
+from kvserver.machine.discovery import root_config, running_members
+from kvserver.machine.services import BACKUP, MEMBER, start
+from kvserver.machine.state import SETTINGS_KEY, encrypt
+from kvserver.tools.kvctl.doctor import check_backup
+from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY
+
+pytestmark = pytest.mark.integration
+
+
+def second_cluster(system: LocalSystem) -> str:
+    state = system.machine.state
+    former = system.machine.variables("kvctl").get("KEYDECK_FORMER_ENDPOINTS", "")
+    config = root_config(state.authorities, state.settings.addresses)
+    finding = find_second_cluster(
+        config, state.settings.cluster_id, filter(None, former.split(","))
+    )
+    return finding.summary if finding else ""
+
+
+def test_restore_in_a_partition_leaves_the_majority_alone(systems) -> None:
+    m1, m2, m3, _ = systems
+    m1.keydeck(f"init {m1.address}")
+    for system in (m2, m3):
+        system.keydeck("join", m1.invitation())
+    put(m1, "common")
+    for system in (m1, m2, m3):
+        system.power_off()
+    lost = f"--lost {m2.address},{m3.address}"
+    m1.refuses("restore --local --yes", lost)
+    m1.refuses(f"restore --local --yes --lost {m2.address}", lost)
+    m2.refuses("leave", "no quorum of the cluster responds")
+
+    m2.start(MEMBER)  # without a quorum, it opens only its peer port
+    authorities = m1.machine.state.authorities
+    wait_until(lambda: running_members(authorities, [m2.address]), 120, "the peer port")
+    m1.refuses(f"restore --local --yes {lost}", f"members still run at {m2.address}")
+    m2.power_off()
+    m1.keydeck(f"restore --local --yes {lost}")
+    assert not second_cluster(m1)
+    m3.refuses("join", "make a new invitation there", m2.invitation())
+
+    before = m2.fingerprint()
+    assert "doesn't start" in m2.keydeck("refresh --boot")
+    assert MEMBER in m2.cancelled and m2.fingerprint() == before
+    m2.start(MEMBER)
+    wait_until(lambda: running_members(authorities, [m2.address]), 120, "the peer port")
+    m3.keydeck("refresh --boot")
+    assert not m3.cancelled
+
+    start(m3.machine, MEMBER)
+    old_id = m2.machine.state.settings.cluster_id
+    with m3.client() as client:  # as `kvctl import` from the restored cluster would
+        client.put(SETTINGS_KEY, encrypt(m1.machine.state.settings, authorities))
+    for system in (m2, m3):
+        system.keydeck("refresh")
+        assert system.machine.state.settings.cluster_id == old_id and MEMBER in system.started
+    revision = put(m2, "of the majority")
+    m1.keydeck("refresh")
+    assert put(m2, "of the majority") == revision + 1
+    assert f"{old_id:x} at {m2.address}, {m3.address}." in second_cluster(m1)
+    assert f" at {m1.address}." in second_cluster(m2)
+
+    m2.refuses("join --discard-writes", "Decide which cluster to keep", m1.invitation())
+    m2.power_off()
+    m2.refuses("join", f"to {revision + 1})", m1.invitation())
+    start(m2.machine, MEMBER)
+    m1.stop(MEMBER)
+    m1.refuses("join --replace m1", "--discard-writes", m2.invitation())
+    m1.keydeck("join --replace m1 --discard-writes", m2.invitation())
+    assert value(m1) == "of the majority" and not second_cluster(m2)
+
+
+def test_restore_is_refused_if_the_cluster_returns_during_the_question(systems) -> None:
+    m1, m2, *_ = systems
+    m1.keydeck(f"init {m1.address}")
+    m2.keydeck("join", m1.invitation())
+
+    class SlowAnswer(io.StringIO):
+        def readline(self, size: int = -1) -> str:
+            m2.signal(MEMBER, signal.SIGCONT)
+            wait_until(lambda: "weren't" not in m2.keydeck("refresh"), 120, "a quorum")
+            put(m1, "acknowledged")
+            m2.power_off()
+            return "y\n"
+
+    m2.signal(MEMBER, signal.SIGSTOP)
+    code, output = m1.attempt("restore --local", SlowAnswer())
+    assert code and "has received writes meanwhile" in output and not m1.machine.new_data.exists()
+    m1.power_off()
+    m1.keydeck("restore --local --yes")
+    assert value(m1) == "acknowledged"
+
+
+def test_rehearsal_only_reads_the_backup(systems, tmp_path, monkeypatch) -> None:
+    m1, m2, *_ = systems
+    backup = tmp_path / "backup"
+    m1.keydeck(f"init {m1.address} --backup {backup} --alias etcd.example.com")
+    early = put(m1, "early")
+    put(m1, "late")
+    wait_for_backup(backup)
+    invitation = m1.invitation()
+    restore = f"restore {backup} --invitation - --lost {m1.address} --yes"
+    m2.refuses(restore, "keydeck init ADDRESS --from SOURCE", invitation)
+    with monkeypatch.context() as isolation:
+        isolation.setattr("kvserver.machine.restore.running_members", lambda *_: {})
+        m2.refuses(f"{restore} --backup {tmp_path}/drill", "is still writing to", invitation)
+    m2.refuses(f"init {m2.address} --from {backup} --backup {backup}", "of another cluster")
+
+    m1.stop(BACKUP)
+    files = {path: path.stat().st_ctime_ns for path in backup.rglob("*")}
+    m2.keydeck_with_kills(f"init {m2.address} --from {backup} --rev {early}")
+    m2.keydeck("refresh")
+    assert files == {path: path.stat().st_ctime_ns for path in backup.rglob("*")}
+    assert value(m2) == "early" and value(m1) == "late"
+    copied = m2.machine.state.settings
+    assert not (copied.backup or copied.aliases or copied.former_addresses)
+    assert "another cluster" in check_backup(str(backup), copied.cluster_id).summary
+
+
+def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypatch) -> None:
+    m1, m2, *_ = systems
+    m1.keydeck(f"init {m1.address}")
+    m2.keydeck("join", m1.invitation())
+    put(m1, "kept")
+    leaked = m1.machine.state.authorities
+    assert f"run `keydeck init` on {m2.address}" in m1.keydeck_with_kills("leave")
+    assert members(m2) == ["m2"] and not m1.started and not list(m1.machine.etc.iterdir())
+    assert "password for admin" in m2.keydeck("init")
+    m2.refuses("leave", "This is the last member")
+
+    recipe = (REPOSITORY / "SECURITY.md").read_text().partition("### Replace the CAs")[2]
+    recipe = recipe.replace("10.0.0.1", m2.address).replace("/mnt/backup", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    with m2.client() as client, open("data.db", "wb") as file:
+        client.add_user("intruder", "secret")
+        client.snapshot(file)
+    output = "".join(map(m2.keydeck, re.findall(r"(?m)^keydeck (.*)", recipe)))
+    assert '"intruder" keeps its password' in output and '"root" has no password' in output
+    m1.keydeck("join", m2.invitation())
+    assert value(m1) == "kept"
+
+    new = m2.machine.state.authorities
+    config = replace(root_config(leaked, [m2.address]), tls_ca=new.client.certificate)
+    with Client(config) as client, pytest.raises(CallFailed):
+        client.get("key")
+    assert new.peer.key != leaked.peer.key
