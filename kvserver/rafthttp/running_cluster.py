@@ -48,7 +48,8 @@ def refuse_if_bootstrapped(
         if peer.cluster_id != cluster_id:
             raise FoundingRefused(
                 f"this member has no data and would create the cluster {format_id(cluster_id)}, "
-                f"but {peer.url} belongs to the cluster {format_id(peer.cluster_id)}. To join the "
+                f"but {peer.url} belongs to the cluster {format_id(peer.cluster_id)}. If a restore "
+                "has missed this member, restore the same snapshot here. Otherwise, to join the "
                 f"existing cluster, add this member with {JOIN_ADVICE}. To create a new cluster, "
                 "stop that peer, and give all members empty data directories and the same "
                 "--initial-cluster and --initial-cluster-token"
@@ -90,9 +91,12 @@ def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: Client
         raise FatalError(
             "--force-new-cluster is refused, because enough members for a quorum are running "
             f"({', '.join(sorted(running))}). The flag would remove those members, and could lose "
-            "writes. Nothing was changed. Start without this flag; it may also be set by "
-            "ETCD_FORCE_NEW_CLUSTER or in the configuration file. To continue with only this "
-            "member's data, stop the other members first"
+            "writes. Nothing was changed. If this data directory is a copy, don't start it: "
+            "`kvutl snapshot restore COPY/member/snap/db --skip-hash-check --data-dir NEW-DIR` "
+            "makes a separate cluster with its data. If it is the member's own, start without "
+            "this flag, which may also be set by ETCD_FORCE_NEW_CLUSTER or in the configuration "
+            "file. To make the cluster continue with only this member's data, stop the other "
+            "members first"
         )
 
 

@@ -240,7 +240,8 @@ def test_force_new_cluster_is_refused_only_if_an_ordinary_start_has_a_quorum(
             {"id": peer.id, "peerURLs": peer.peer_urls, "isLearner": peer.is_learner}
             for peer in peers
         ]
-        with pytest.raises(FatalError, match="is refused") if is_refused else nullcontext():
+        refusal = "is refused.* a copy.*kvutl snapshot restore"
+        with pytest.raises(FatalError, match=refusal) if is_refused else nullcontext():
             refuse_if_quorum(MemberRecord(1, cluster_id, peers), [url], None)
 
 

@@ -233,7 +233,8 @@ def test_backup_with_a_changed_byte_is_rejected(
 def test_snapshot_restore_writes_the_same_wal_as_etcd(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
-    """For three members, the log has the same conf changes, order and IDs (spec/bbolt.md R4)."""
+    """For three members, the log has the same conf changes, order and member IDs. Only the cluster
+    ID differs (spec/bbolt.md R4)."""
     subject = start_subject()
     snapshot = tmp_path / "keydeck.db"
     save(subject, snapshot)
@@ -258,7 +259,7 @@ def read_log(data: Path) -> tuple[object, ...]:
     wal.close()
     (snapshot,) = Snapshotter(fs, str(data / "member" / "snap")).newest_first()
     return (
-        decode_metadata(contents.metadata),
+        decode_metadata(contents.metadata).node_id,
         contents.hard_state,
         [(entry.index, entry.term, decode_conf_change(entry)) for entry in contents.entries],
         contents.snapshots,

@@ -3,7 +3,7 @@ spec/bbolt.md §3.5).
 
 Keys, revisions, leases, users, roles and alarms are copied. The members and the raft state are new:
 the log gets one committed conf change per member, and a raft snapshot at the last conf change.
-Members that are restored from the same file have the same HashKV.
+Members that are restored from the same file have the same HashKV and cluster ID.
 
 The files are built in the *staging* directory, `<data-dir>/restoring`. The last step moves
 `restoring/member` to `<data-dir>/member`, so an interrupted restore leaves no usable data
@@ -13,10 +13,12 @@ stops before the last step, a server refuses that WAL, because the database is m
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
@@ -30,7 +32,7 @@ from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, En
 from kvserver.raft.types import Snapshot as RaftSnapshot
 from kvserver.storage.backend.api import FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.tables import MEMBERS
+from kvserver.storage.backend.tables import MEMBERS, SMALL_TABLES
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import Bump
 from kvserver.storage.bbolt.importer import Importer
@@ -105,7 +107,7 @@ def restore(
         lock = prepare(fs, staging, log)
         try:
             with open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents:
-                snapshot = _fill_backend(
+                snapshot, metadata = _fill_backend(
                     staging, contents, cluster, bump, open_backend, on_progress
                 )
             if _has_separate_wal_directory(target):
@@ -113,7 +115,7 @@ def restore(
                 _refuse_used_wal(fs, target)
                 existed = fs.exists(target.wal)
                 on_error.callback(_remove_wal, fs, target.wal, keeps_directory=existed)
-            _create_wal(fs, staging, cluster, snapshot, segment_bytes)
+            _create_wal(fs, staging, cluster, snapshot, metadata, segment_bytes)
         finally:
             lock.release()
         fs.rename(staging.member, target.member)
@@ -207,8 +209,9 @@ def _fill_backend(
     bump: Bump | None,
     open_backend: Callable[[str, int], FileBackend],
     on_progress: OnProgress,
-) -> RaftSnapshot:
-    """Import the tables into a new backend and flush it. Return the matching raft snapshot."""
+) -> tuple[RaftSnapshot, WalMetadata]:
+    """Import the tables into a new backend and flush it. Return the matching raft snapshot, and the
+    IDs of the member and the cluster."""
     members = cluster.members()
     index = len(members)
     conf_state = ConfState(voters=tuple(member.id for member in members))
@@ -230,21 +233,39 @@ def _fill_backend(
             # Cancel the old cluster's downgrade, because it would keep members from joining.
             membership.set_downgrade("")
         importer.flush()
-        return RaftSnapshot(index, FIRST_TERM, conf_state, encode_legacy_image(membership))
+        snapshot = RaftSnapshot(index, FIRST_TERM, conf_state, encode_legacy_image(membership))
+        return snapshot, WalMetadata(cluster.local_id, _restored_cluster_id(cluster, backend))
+
+
+def _restored_cluster_id(cluster: NewCluster, backend: FileBackend) -> int:
+    """Return etcd's cluster ID for a single member. For several members, return a hash of all
+    restored rows, which include the members.
+
+    A member that starts empty, or was restored from other data, has the same raft log as the
+    others. Only a different cluster ID keeps it from joining them and serving wrong data."""
+    if len(cluster.peer_urls) == 1:
+        return cluster_id([cluster.local_id])
+    digest = hashlib.sha256()
+    for rows in chain(backend.scan_all(), map(backend.items, SMALL_TABLES)):
+        digest.update(b"".join(chain.from_iterable(rows)))
+    return int.from_bytes(digest.digest()[:8])
 
 
 def _create_wal(
-    fs: FileSystem, layout: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
+    fs: FileSystem,
+    layout: DataDir,
+    cluster: NewCluster,
+    snapshot: RaftSnapshot,
+    metadata: WalMetadata,
+    segment_bytes: int,
 ) -> None:
     """Create a WAL with one conf change that adds each member, followed by a record of the raft
     snapshot (spec/bbolt.md R4)."""
     members = cluster.members()
-    ids = [member.id for member in members]
-    metadata = WalMetadata(cluster.local_id, cluster_id(ids))
     wal = Wal.create(fs, layout.wal, encode_metadata(metadata), segment_bytes=segment_bytes)
     with closing(wal):
         wal.save(
-            HardState(FIRST_TERM, ids[0], snapshot.index),
+            HardState(FIRST_TERM, members[0].id, snapshot.index),
             [
                 Entry(number, FIRST_TERM, EntryType.CONF_CHANGE, _add_node_change(member))
                 for number, member in enumerate(members, 1)

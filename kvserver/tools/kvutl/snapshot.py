@@ -7,7 +7,6 @@ and mark the earlier revisions as compacted. Watching clients then read their ke
 
 from __future__ import annotations
 
-import hashlib
 import os
 import sys
 from functools import partial
@@ -187,12 +186,6 @@ def restore(
         with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
             write(path, skip_hash_check=skip_hash_check, on_progress=update)
         print(f"restored {path} to {root}", file=sys.stderr)
-        if len(cluster.peer_urls) > 1:
-            print(
-                f"Checksum: {_checksum(path, cluster, bump_revision)}. Start the members only if "
-                "all of them have printed this checksum.",
-                file=sys.stderr,
-            )
         return _warn_of_growth(os.path.getsize(path), target)
     # Members must not restore from a continuous backup separately, because two restores of the same
     # revision can differ in lease TTLs and passwords.
@@ -221,18 +214,6 @@ def _check_new_cluster(cluster: NewCluster, bump: Bump | None) -> None:
             "--new-cluster restores one member: list only this one in --initial-cluster, start "
             "it, and add the others with `kvctl member add`"
         )
-
-
-def _checksum(path: str, cluster: NewCluster, bump_revision: int) -> str:
-    """Return a checksum of the snapshot file, the member IDs and the revision bump. These must be
-    equal on all members of a restored cluster. The user has to compare the checksums, because the
-    members don't compare their data when they start."""
-    with open(path, "rb") as file:
-        digest = hashlib.file_digest(file, "sha256")
-    for member in cluster.members():
-        digest.update(member.id.to_bytes(8))
-    digest.update(bump_revision.to_bytes(8))
-    return digest.hexdigest()[:12]
 
 
 def _warn_of_growth(snapshot_bytes: int, target: DataDir) -> None:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import closing
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
@@ -419,20 +420,26 @@ def test_restore_as_new_cluster_repeats_neither_revision_nor_member_id(workdir: 
     assert first["members"] != second["members"]
 
 
-def test_restore_of_several_members_prints_a_checksum_that_shows_differences(
-    workdir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def checksum(name: str, records: list[Pair], *flags: str) -> str:
-        words = ["snapshot", "restore", saved(workdir, {"key": records}), f"--name={name}"]
-        words.append("--initial-cluster=" + ",".join(f"{n}=http://{n}:2380" for n in "abcde"))
-        assert run([*words, f"--initial-advertise-peer-urls=http://{name}:2380", *flags]) == 0
-        return capsys.readouterr().err.split("Checksum: ")[1]
+def test_restored_members_share_a_cluster_id_only_if_they_have_the_same_data(workdir: Path) -> None:
+    urls = {name: f"http://{name}:2380" for name in "abcdefg"}
 
-    expected = checksum("a", RECORDS)
-    assert checksum("b", RECORDS) == expected
-    assert checksum("c", RECORDS[:-1]) != expected
-    assert checksum("d", RECORDS, "--bump-revision=9", "--mark-compacted") != expected
-    assert checksum("e", RECORDS, "--initial-cluster-token=other") != expected
+    def restored_id(name: str, *arguments: str) -> int:
+        words = ["snapshot", "restore", *arguments, f"--name={name}"]
+        words.append("--initial-cluster=" + ",".join(map("=".join, urls.items())))
+        assert run([*words, f"--initial-advertise-peer-urls={urls[name]}"]) == 0
+        with closing(Wal.open(RealFileSystem(), f"{name}.etcd/member/wal")) as wal:
+            return decode_metadata(wal.read_all().metadata).cluster_id
+
+    file = saved(workdir, {"key": RECORDS})
+    expected = restored_id("a", file)
+    assert restored_id("b", file) == expected
+    assert restored_id("c", "a.etcd/member/snap/db", "--skip-hash-check") == expected
+    assert restored_id("d", file, "--bump-revision=9", "--mark-compacted") != expected
+    assert restored_id("e", file, "--initial-cluster-token=other") != expected
+    assert restored_id("f", saved(workdir, {"key": RECORDS[:-1]})) != expected
+    assert restored_id("g", saved(workdir, {"key": RECORDS, "lease": LEASES})) != expected
+    id_of_empty_member = cluster_id(member_id([url], "etcd-cluster") for url in urls.values())
+    assert id_of_empty_member != expected
 
 
 @pytest.mark.parametrize(
