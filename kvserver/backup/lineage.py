@@ -90,7 +90,7 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     if period.cluster_id == restored_from and sample.cluster_id != restored_from:
         _check_restored(catalog, sample)
         return Place(catalog.next_number, reason=RESTORED)
-    advice = f"use another URL, or after a restore, add --restored-from {period.cluster_id:x}"
+    advice = _advice_for_other_cluster(catalog, sample.cluster_id, restored_from)
     check_cluster_id(catalog, sample.cluster_id, advice)
     if sample.revision < period.last_revision:
         return Place(catalog.next_number, reason=OTHER_DATA)
@@ -104,6 +104,19 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
         return Place(period.timeline, reason="the clock was set")
     last = period.series[-1]
     return Place(period.timeline, last if last.origin else None)
+
+
+def _advice_for_other_cluster(catalog: Catalog, cluster_id: int, restored_from: int) -> str:
+    stored_ids = {period.cluster_id for period in catalog.periods}
+    flag = f"--restored-from {catalog.newest().cluster_id:x}"
+    if cluster_id in stored_ids:
+        return "a restore has replaced this cluster; if you want to keep it, use another URL"
+    if restored_from in stored_ids:
+        return (
+            f"another restore has already continued the backup of the cluster {restored_from:x}; "
+            f"use another URL, or if that restore's cluster is gone for good, use {flag}"
+        )
+    return f"use another URL, or after a restore, add {flag}"
 
 
 def _check_restored(catalog: Catalog, sample: Sample) -> None:

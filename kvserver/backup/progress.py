@@ -66,7 +66,8 @@ class Progress:
         return ""
 
     def note_failure(self, activity: str, error: Exception) -> None:
-        if activity not in self._errors:
+        """Record an error. Log it unless the activity's last attempt had the same kind."""
+        if type(error) is not type(self._errors.get(activity)):
             log.warning(
                 "%s; retrying", failure_text(error), exc_info=not isinstance(error, FAILURES)
             )

@@ -15,7 +15,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import pairwise
@@ -102,14 +102,23 @@ def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
 
 
 def apply_retention(
-    target: Target, retention: Retention, now: float, count_max: int | None = None
+    target: Target,
+    retention: Retention,
+    now: float,
+    count_max: int | None = None,
+    owners: Collection[int] = (),
 ) -> list[StoredSnapshot]:
     """Delete the objects that `retention` doesn't keep, and return the deleted snapshots.
 
     At most `count_max` snapshots are deleted, oldest first. Raises `TargetError` if the target
-    fails. Even then, everything that the catalog still lists can be restored."""
+    fails. Even then, everything that the catalog still lists can be restored.
+
+    With `owners`, nothing is deleted unless the newest backup has one of these cluster IDs. A
+    restored cluster may have taken over the target, with a longer retention."""
     # Base all decisions on one listing, because an object can go missing at any time.
     catalog = read_catalog(target)
+    if owners and catalog.periods and catalog.newest().cluster_id not in owners:
+        return []
     latest = _latest_times(catalog, now)
 
     def is_recent(name: str) -> bool:

@@ -154,9 +154,14 @@ class Runner:
         stops the backup."""
         if not (self._writer and any(isinstance(error, TargetError) for error in errors)):
             return False
-        now = self.source.clock.wall()
+        return await self._expire(self.source.clock.wall(), count_max=1)
+
+    async def _expire(self, now: float, count_max: int | None = None) -> bool:
+        """Apply the retention, and return whether a snapshot was deleted."""
+        owners = {self.policy.restored_from, *map(format.cluster_of, self._own_series)}
+        retention = self.policy.retention
         return bool(
-            await in_thread(apply_retention, self.target, self.policy.retention, now, count_max=1)
+            await in_thread(apply_retention, self.target, retention, now, count_max, owners)
         )
 
     async def _record(self) -> None:
@@ -225,9 +230,17 @@ class Runner:
         await self._pause(STALLED_UPLOAD_INTERVALS * self.policy.upload_seconds)
         with suppress(Damaged):
             if await in_thread(format.read_head, self.target, last.origin) != last.head:
-                raise BackupError(
-                    f"another backup is writing to {self.target.url}: stop it, or use another URL"
-                )
+                raise await self._second_writer_error(format.cluster_of(last.name))
+
+    async def _second_writer_error(self, writer_id: int) -> BackupError:
+        url = self.target.url
+        own_id = (await in_thread(self.source.sample)).cluster_id
+        if writer_id == own_id:
+            return BackupError(f"another backup is writing to {url}: stop it, or use another URL")
+        return BackupError(
+            f"the cluster {writer_id:x} is writing its backup to {url}, but this is the cluster "
+            f"{own_id:x}: use another URL, or after a restore, keep only one of the two clusters"
+        )
 
     def _wake_lease_task(self) -> None:
         self._loop.call_soon_threadsafe(self._leases_requested.set)
@@ -251,9 +264,7 @@ class Runner:
             if self._writer and not self.stopping.is_set():
                 self._is_expiring = True
                 with self.progress.retried("retention"):
-                    await in_thread(
-                        apply_retention, self.target, self.policy.retention, self._trusted_time()
-                    )
+                    await self._expire(self._trusted_time())
                     await self._make_room(self.progress.errors)
                 self._is_expiring = False
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Iterator
 from dataclasses import replace
@@ -19,16 +20,19 @@ from kvserver.backup import (
     Retention,
     Runner,
     SeveralTimelines,
+    TargetError,
     delete_timeline,
     describe_timeline,
     find_problems,
     read_catalog,
     read_keys,
 )
+from kvserver.backup.format import cluster_of
 from kvserver.backup.lineage import find_place
-from kvserver.backup.progress import FAILURES
+from kvserver.backup.progress import FAILURES, Progress
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
 from kvserver.client.key_ranges import prefix_range
+from kvserver.errors import BackupError
 from tests.backup.fakes import Data, FakeCluster, FakeLoop, FakeTarget
 from tests.backup.helpers import newest_in, restored_ttls, restored_users
 from tests.support.tiers import sampled
@@ -60,7 +64,8 @@ class World:
             while not runner.stopping.is_set():
                 try:
                     await runner.serve()
-                except FAILURES:
+                except FAILURES as error:
+                    logging.getLogger(__name__).warning("the backup exits: %s", error)
                     await asyncio.sleep(3)
 
         runner = Runner(self.cluster, FakeTarget(self.objects), self.policy)
@@ -495,3 +500,96 @@ def test_damage_of_the_old_timeline_does_not_choose_the_emptied_cluster(world: W
         world.objects[snapshot.name] = b"truncated"
     with pytest.raises(NotRestorable, match="timeline 1 has no usable snapshot"):
         world.catalog().find()
+
+
+def start_restored_cluster(world: World, cluster_id: int) -> None:
+    """Back up a cluster that was restored from cluster 1. The earlier clusters keep running."""
+    restored = FakeCluster(world.loop.clock)
+    restored.id = cluster_id
+    restored.restore(world.cluster.data)
+    restored.append_entries(-1 - restored.sample().surplus_max)
+    world.cluster = restored
+    world.policy = replace(POLICY, restored_from=1)
+    world.start()
+
+
+def writing_clusters(world: World) -> set[int]:
+    """Return the IDs of the clusters whose series change while all clusters are written."""
+    before = world.catalog().series
+    for runner, _ in world.running:
+        runner.source.put(b"k")
+    world.wait(SETTLE_SECONDS)
+    after = world.catalog().series
+    return {cluster_of(name) for name in after if after[name] != before.get(name)}
+
+
+@pytest.mark.parametrize("outage", ["quorum", "storage", "process"])
+def test_old_cluster_that_returns_after_a_restore_stays_out_of_the_backup(
+    world: World, outage: str, caplog
+) -> None:
+    old_cluster = world.cluster
+    old_target = world.target
+    match outage:
+        case "quorum":
+            old_cluster.failing.add("all")
+        case "storage":
+            old_target.is_down = True
+        case "process":
+            world.kill()
+    world.wait(SETTLE_SECONDS)
+    start_restored_cluster(world, 2)
+    world.settle()
+    old_cluster.failing.clear()
+    old_target.is_down = False
+    if outage == "process":
+        world.cluster = old_cluster
+        world.policy = POLICY
+        world.start()
+    assert writing_clusters(world) == {2}
+    assert "the cluster 2 is writing its backup to fake, but this is the cluster 1" in caplog.text
+    for runner, _ in world.running:
+        runner.target.is_down = runner.source is not old_cluster
+    assert writing_clusters(world) == set()
+    assert "a restore has replaced this cluster" in caplog.text
+    assert "--restored-from" not in caplog.text
+
+
+@pytest.mark.parametrize("delay_seconds", [0, 0.05, 0.1, 0.2, SETTLE_SECONDS])
+def test_only_one_of_two_restored_clusters_continues_the_backup(
+    world: World, delay_seconds: float, caplog
+) -> None:
+    world.kill()
+    start_restored_cluster(world, 2)
+    world.wait(delay_seconds)
+    start_restored_cluster(world, 3)
+    world.wait(SETTLE_SECONDS)
+    [writer] = writing_clusters(world)
+    assert f"the cluster {writer} is writing its backup" in caplog.text
+    for runner, _ in world.running:
+        runner.target.is_down = runner.source.id == writer
+    assert writing_clusters(world) == set()
+    assert "another restore has already continued the backup of the cluster 1" in caplog.text
+
+
+def test_retention_of_the_old_cluster_spares_the_backup_of_the_restored_one(world: World) -> None:
+    world.stop()
+    world.policy = replace(POLICY, retention=Retention(snapshots=1))
+    world.start()
+    world.settle()
+    world.cluster.failing.add("all")
+    world.wait(SETTLE_SECONDS)
+    world.target.is_down = True
+    start_restored_cluster(world, 2)
+    world.wait(3 * POLICY.snapshot_seconds)
+    world.stop()
+    before = set(world.objects)
+    world.target.is_down = False
+    world.wait(SETTLE_SECONDS)
+    assert set(world.objects) == before
+
+
+def test_refusal_is_logged_although_an_outage_came_first(world: World, caplog) -> None:
+    progress = Progress(world.loop.clock, POLICY.unobserved_seconds_max)
+    for error in TargetError("outage"), BackupError("refusal"), BackupError("refusal"):
+        progress.note_failure("start", error)
+    assert caplog.messages == ["outage; retrying", "refusal; retrying"]
