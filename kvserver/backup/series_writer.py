@@ -23,7 +23,7 @@ from functools import partial
 from typing import BinaryIO
 
 from kvserver.backup import format, leases, lineage
-from kvserver.backup.catalog import Period, Series, period_up_to, read_catalog
+from kvserver.backup.catalog import Catalog, Period, Series, period_up_to, read_catalog
 from kvserver.backup.errors import Damaged, TargetError
 from kvserver.backup.format import (
     BEGINNING,
@@ -321,6 +321,9 @@ class SeriesWriter:
         the seconds until the next snapshot is due."""
         catalog = await in_thread(read_catalog, self._target)
         self._progress.timelines = len(catalog.candidates)
+        if _has_later_timeline(catalog, self._origin.series):
+            self._recording.end("another backup has begun a timeline in the target")
+            return 0.0
         series = catalog.series
         period = period_up_to(self._target, series, self._origin.series)
         with suppress(CallFailed):
@@ -527,18 +530,23 @@ class SeriesWriter:
             self._progress.restorable_until = head.time
 
 
+def _has_later_timeline(catalog: Catalog, series: str) -> bool:
+    """Whether a snapshot has begun another timeline since `series` began. `_is_replaced` doesn't
+    notice a single snapshot, which has no head."""
+    return any(
+        format.number_of(snapshot.series) >= format.number_of(series)
+        and format.timeline_of(snapshot.series) != format.timeline_of(series)
+        for snapshot in catalog.snapshots
+    )
+
+
 # The following functions block, and run in other threads.
 
 
 def _is_replaced(target: Target, series: str) -> bool:
-    """Whether another runner has begun a series, or a single snapshot has begun a timeline."""
-    number = format.number_of(series)
-    if any(origin.series != series for origin in format.list_origins(target, number)):
-        return True
-    later = format.list_snapshots(target, number)
-    return any(
-        format.timeline_of(snapshot.series) != format.timeline_of(series) for snapshot in later
-    )
+    """Whether another runner has begun a series."""
+    origins = format.list_origins(target, format.number_of(series))
+    return any(origin.series != series for origin in origins)
 
 
 def _is_restorable(period: Period) -> bool:

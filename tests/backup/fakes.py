@@ -68,9 +68,11 @@ class FakeTarget:
     is_down: bool = False
     is_full: bool = False
     loses_answers: bool = False
+    listings: int = 0
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         _fail_if(self.is_down)
+        self.listings += 1
         names = [name for name in self.objects if name.startswith(f"{folder}/") and name > after]
         return iter([(name, len(self.objects[name])) for name in sorted(names)])
 

@@ -27,7 +27,7 @@ from kvserver.backup import (
     read_catalog,
     read_keys,
 )
-from kvserver.backup.format import cluster_of
+from kvserver.backup.format import cluster_of, new_series
 from kvserver.backup.lineage import find_place
 from kvserver.backup.progress import FAILURES, Progress
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
@@ -593,3 +593,23 @@ def test_refusal_is_logged_although_an_outage_came_first(world: World, caplog) -
     for error in TargetError("outage"), BackupError("refusal"), BackupError("refusal"):
         progress.note_failure("start", error)
     assert caplog.messages == ["outage; retrying", "refusal; retrying"]
+
+
+def test_idle_backup_lists_little_more_than_once_per_upload(world: World) -> None:
+    """S3 charges for listings. The guide to continuous backups gives their number."""
+    world.stop()
+    world.policy = Policy()
+    world.start()
+    world.settle()
+    world.target.listings = 0
+    world.wait(600)
+    assert world.target.listings / 600 < 0.8
+
+
+def test_runner_follows_a_timeline_that_a_single_snapshot_has_begun(world: World) -> None:
+    [snapshot] = world.catalog().snapshots
+    single = replace(snapshot, series=new_series(2, timeline=2, cluster_id=1))
+    world.objects[single.name] = world.objects[snapshot.name]
+    world.cluster.put(b"k")
+    world.settle()
+    assert world.newest().period.timeline == 2
