@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import threading
@@ -14,6 +15,7 @@ from kvserver.platform.clock import Clock
 
 FAILURES = (BackupError, CallFailed, OSError)
 """The errors after which a backup tries again."""
+HANG_SECONDS = 20.0
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +93,18 @@ class Progress:
                 self.note_failure(activity, error)
         else:
             self.note_success(activity)
+
+
+@contextmanager
+def warning_if_slow(url: str) -> Iterator[None]:
+    """Log a warning if the block still waits for the target after `HANG_SECONDS`. A request to S3
+    can take minutes to fail, and one to a network disk may never return."""
+    text = f"still waiting for {url} after {HANG_SECONDS:.0f} s; check the backup's storage"
+    timer = asyncio.get_running_loop().call_later(HANG_SECONDS, log.warning, text)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def failure_text(error: Exception) -> str:

@@ -25,7 +25,7 @@ from kvserver.backup.catalog import Catalog, read_catalog
 from kvserver.backup.errors import Damaged, ForeignBackup, TargetError
 from kvserver.backup.leases import LeaseReader
 from kvserver.backup.policy import RETRY_SECONDS, Policy, backoff
-from kvserver.backup.progress import FAILURES, Progress
+from kvserver.backup.progress import FAILURES, Progress, warning_if_slow
 from kvserver.backup.retention import apply_retention
 from kvserver.backup.series_writer import SeriesWriter, UnreadLeases
 from kvserver.backup.source import Source
@@ -167,7 +167,8 @@ class Runner:
     async def _record(self) -> None:
         """Record one series."""
         await in_thread(self.before_series)
-        catalog = await in_thread(read_catalog, self.target)
+        with warning_if_slow(self.target.url):
+            catalog = await in_thread(read_catalog, self.target)
         self.progress.timelines = len(catalog.candidates)
         if catalog.periods and not self.progress.restorable_until:
             self.progress.restorable_until = catalog.newest().end

@@ -36,7 +36,7 @@ from kvserver.backup.format import (
     StoredSnapshot,
 )
 from kvserver.backup.policy import RETRY_SECONDS, Policy, backoff
-from kvserver.backup.progress import FAILURES, Progress, failure_text
+from kvserver.backup.progress import FAILURES, Progress, failure_text, warning_if_slow
 from kvserver.backup.recording import Recording, Revision, Sample
 from kvserver.backup.retention import delete_series
 from kvserver.backup.source import Source
@@ -413,7 +413,7 @@ class SeriesWriter:
         while not await self._wait(stopping.is_set, due - self._clock.monotonic()):
             due = self._clock.monotonic() + self._policy.upload_seconds
             had_ended = self._has_ended
-            with self._progress.retried("upload"):
+            with self._progress.retried("upload"), warning_if_slow(self._target.url):
                 await self._upload()
                 if had_ended:
                     return

@@ -29,8 +29,9 @@ from kvserver.backup import (
 )
 from kvserver.backup.format import cluster_of, new_series
 from kvserver.backup.lineage import find_place
-from kvserver.backup.progress import FAILURES, Progress
+from kvserver.backup.progress import FAILURES, HANG_SECONDS, Progress
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
+from kvserver.backup.threads import in_thread
 from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError
 from tests.backup.fakes import Data, FakeCluster, FakeLoop, FakeTarget
@@ -613,3 +614,22 @@ def test_runner_follows_a_timeline_that_a_single_snapshot_has_begun(world: World
     world.cluster.put(b"k")
     world.settle()
     assert world.newest().period.timeline == 2
+
+
+@pytest.mark.parametrize("module", ["runner", "series_writer"])
+def test_target_that_hangs_is_logged(world: World, module: str, monkeypatch, caplog) -> None:
+    async def hanging(function, *arguments):
+        if any(isinstance(argument, FakeTarget) for argument in arguments):
+            await asyncio.sleep(HANG_SECONDS + 10)
+        return await in_thread(function, *arguments)
+
+    world.wait(HANG_SECONDS)
+    assert "still waiting" not in caplog.text
+    with monkeypatch.context() as patch:
+        patch.setattr(f"kvserver.backup.{module}.in_thread", hanging)
+        if module == "runner":
+            world.stop()
+            world.start()
+        world.wait(HANG_SECONDS + 5)
+    assert "still waiting for fake" in caplog.text
+    world.settle()
