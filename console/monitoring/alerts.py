@@ -1,6 +1,7 @@
 """Raises and resolves alerts about clusters, their backups and the console itself.
 
-Clusters are checked every CHECK_SECONDS. An alert goes through three states:
+Clusters are checked every CHECK_SECONDS. Their backups are checked in a separate thread, because
+the storage can hang. An alert goes through three states:
 
 1. Pending: a check has found a problem. No message is sent yet.
 2. Firing: enough checks have found the problem (`Problem.checks_min`).
@@ -11,17 +12,20 @@ All state is in the database, so a restart neither repeats nor loses an alert.""
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.alerts import (
+    BACKUP_FAILED,
     BACKUP_KINDS,
+    BACKUP_OVERDUE,
     CHECKS_MIN,
+    LAG_MAX,
     NOT_MONITORED,
     STORED_USER_REJECTED,
     Problem,
@@ -48,6 +52,8 @@ from console.monitoring.ticker import Ticker
 from kvserver.admin.health.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
+BACKUP_CHECK_SECONDS = 30.0
+"""Backups are checked less often, because S3 charges for each listing."""
 PENDING_CHECKS = 5
 """A pending alert is kept for this many checks that don't find its problem, because a check can
 miss a short outage."""
@@ -58,22 +64,35 @@ def alert_checks() -> Ticker:
     return exclusive("alerts", lambda: CHECK_SECONDS, check_clusters)
 
 
+def backup_checks() -> Ticker:
+    return exclusive("backup checks", lambda: BACKUP_CHECK_SECONDS, check_backups)
+
+
 def check_clusters() -> None:
-    """Update the alerts of all clusters. An error with one cluster doesn't stop the others; all
-    errors are raised at the end, as an `ExceptionGroup`."""
+    """Update the alerts about the health of all clusters, and delete old alerts."""
     # Alerts about the console itself have no cluster either, but their `scope` is empty.
     orphans = Alert.objects.filter(cluster=None).exclude(scope="")
     _close(orphans, "The connection was removed from the console.")
-    errors = []
-    for cluster in Cluster.objects.all():
-        try:
-            _check_backups(cluster)
-            _check_health(cluster)
-        except Exception as error:
-            errors.append(error)
     Alert.objects.filter(resolved_at__lt=now() - RETENTION).delete()
     Delivery.objects.filter(alert=None, created_at__lt=now() - RETENTION).delete()
     Silence.objects.filter(ends_at__lt=now()).delete()
+    _check_each_cluster(_check_health)
+
+
+def check_backups() -> None:
+    """Update the alerts about the backups of all clusters."""
+    _check_each_cluster(_check_backups)
+
+
+def _check_each_cluster(check: Callable[[Cluster], None]) -> None:
+    """Run a check on all clusters. An error with one cluster doesn't stop the others; all errors
+    are raised at the end, as an `ExceptionGroup`."""
+    errors = []
+    for cluster in Cluster.objects.all():
+        try:
+            check(cluster)
+        except Exception as error:
+            errors.append(error)
     if errors:
         raise ExceptionGroup("some clusters couldn't be checked for alerts", errors)
 
@@ -120,7 +139,8 @@ def _check_backups(cluster: Cluster) -> None:
     problems = []
     if ContinuousBackup.of(cluster).is_on:
         state = backup_state(cluster)
-        problems += continuous_backup_problems(state.error, is_lagging=state.is_lagging)
+        is_lagging = state.is_lagging if state.is_readable else _is_presumed_lagging(cluster)
+        problems += continuous_backup_problems(state.error, is_lagging=is_lagging)
     if schedule := SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first():
         ended = (Job.State.DONE, Job.State.STOPPED, Job.State.INTERRUPTED)
         job = cluster.jobs.filter(kind=Job.Kind.SNAPSHOT, state__in=ended).first()
@@ -132,6 +152,13 @@ def _check_backups(cluster: Cluster) -> None:
         problems += backup_problems(failure, due_at, now())
     problems = list({problem.kind: problem for problem in problems}.values())  # one alert per kind
     _update(cluster, cluster.alerts.filter(kind__in=BACKUP_KINDS), problems)
+
+
+def _is_presumed_lagging(cluster: Cluster) -> bool:
+    """Whether a backup that can't be read was already overdue, or has been failing for LAG_MAX."""
+    has_failed_for_long = Q(kind=BACKUP_FAILED, started_at__lt=now() - LAG_MAX)
+    is_overdue = Q(kind=BACKUP_OVERDUE, clear_checks=0)
+    return cluster.alerts.filter(has_failed_for_long | is_overdue, resolved_at=None).exists()
 
 
 def _close(alerts: QuerySet[Alert], resolution: str) -> None:

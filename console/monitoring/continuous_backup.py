@@ -34,6 +34,7 @@ class BackupState:
     spans: list[TimeSpan]
     """The periods and gaps, newest first."""
     error: str
+    is_readable: bool = True
 
     @property
     def restorable_until(self) -> datetime | None:
@@ -61,10 +62,12 @@ class BackupState:
 
     @property
     def is_lagging(self) -> bool:
-        """Whether the backup is more than LAG_MAX behind. A backup that has just been turned on
-        isn't lagging, because it needs time for its first snapshot."""
+        """Whether the backup is known to be more than LAG_MAX behind. A backup that has just been
+        turned on isn't lagging, because it needs time for its first snapshot."""
+        if not (self.setting.is_on and self.is_readable):
+            return False
         times = filter(None, (self.setting.changed_at, self.restorable_until))
-        return self.setting.is_on and all(abs(now() - time) > LAG_MAX for time in times)
+        return all(abs(now() - time) > LAG_MAX for time in times)
 
 
 def backup_state(cluster: Cluster) -> BackupState:
@@ -72,7 +75,7 @@ def backup_state(cluster: Cluster) -> BackupState:
     try:
         periods = continuous_backup.periods(cluster)
     except (BackupError, OSError) as error:
-        return BackupState(setting, [], str(error))
+        return BackupState(setting, [], str(error), is_readable=False)
     return BackupState(
         setting, _spans(periods), setting.error or _ambiguous_timeline_error(periods)
     )

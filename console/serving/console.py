@@ -19,7 +19,7 @@ from console.jobs import runner
 from console.jobs.backups.continuous import ContinuousBackups
 from console.jobs.scheduler import scheduler
 from console.models import LOCAL, Cluster
-from console.monitoring.alerts import alert_checks
+from console.monitoring.alerts import alert_checks, backup_checks
 from console.monitoring.background import exclusive, lease, lease_renewal
 from console.monitoring.deliveries import alert_deliveries
 from console.monitoring.recorder import health_polls, recorder
@@ -83,6 +83,7 @@ class BackgroundTasks:
             recorder(),
             health_polls(),
             alert_checks(),
+            backup_checks(),
             alert_deliveries(),
             exclusive("certificates", lambda: CERTIFICATES_RELOAD_SECONDS, read_certificates),
         )

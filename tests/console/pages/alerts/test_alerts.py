@@ -16,9 +16,10 @@ from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
 
+from console.cluster_api import continuous_backup
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import monitored_clusters
-from console.domain.alerts import CHECKS_MIN, NOT_MONITORED
+from console.domain.alerts import CHECKS_MIN, LAG_MAX, NOT_MONITORED
 from console.domain.roles import Role
 from console.encryption import encrypt
 from console.jobs import runner
@@ -28,6 +29,7 @@ from console.models import (
     Alert,
     AuditRow,
     Cluster,
+    ContinuousBackup,
     Delivery,
     Heartbeat,
     NotificationTarget,
@@ -35,7 +37,7 @@ from console.models import (
     SnapshotSchedule,
 )
 from console.monitoring import alerts, senders
-from console.monitoring.alerts import check_clusters, check_console
+from console.monitoring.alerts import check_backups, check_clusters, check_console
 from console.monitoring.deliveries import Dispatcher, attempt, due_messages, queue_messages
 from console.monitoring.sampler import Poll, sampler
 from kvserver.admin.health.diagnosis import Health
@@ -313,7 +315,7 @@ def test_short_outages_fire_if_they_follow_each_other(
 
 def test_error_with_one_cluster_does_not_stop_the_others(observe, monkeypatch) -> None:
     Cluster.objects.create(slug="broken", name="broken", endpoints="http://127.0.0.1:1")
-    monkeypatch.setattr(alerts, "_check_backups", lambda cluster: 1 / (cluster.slug == "prod"))
+    monkeypatch.setattr(alerts, "with_stored_user", lambda cluster: 1 / (cluster.slug == "prod"))
     with pytest.raises(ExceptionGroup):
         observe(FULL)
     assert Alert.objects.get().cluster_name == "prod"
@@ -402,24 +404,52 @@ def test_failed_and_overdue_backups_alert_until_one_succeeds(
 ) -> None:
     monkeypatch.setattr(runner, "launch", lambda job: SnapshotJob(job).run())
     SnapshotSchedule.objects.create(cluster=cluster, is_on=True)
-    check_clusters()
+    check_backups()
     assert not firing() and not any(shown_problems(as_admin, cluster))
     settings.SNAPSHOT_DIR = tmp_path / "snapshots"
     settings.SNAPSHOT_DIR.write_text("not a directory")
     start_snapshot(cluster, None, is_scheduled=True)
-    check_clusters()
+    check_backups()
     assert firing() == {"backup-failed"} and all(shown_problems(as_admin, cluster))
     assert cluster.snapshots.get().state == "failed"
     assert "Healthy" not in texts(as_admin.get(reverse("alerts")), ".cluster-menu")[0]
     SnapshotSchedule.objects.update(changed_at=now() - timedelta(hours=1))
     for _ in range(CHECKS_MIN):
-        check_clusters()
+        check_backups()
     assert firing() >= {"backup-failed", "backup-overdue"}
     settings.SNAPSHOT_DIR.unlink()
     start_snapshot(cluster, None, is_scheduled=True)
     for _ in range(CHECKS_MIN):
-        check_clusters()
+        check_backups()
     assert not any(shown_problems(as_admin, cluster))
+
+
+def test_health_alerts_do_not_read_the_backups_storage(observe, prod, monkeypatch) -> None:
+    ContinuousBackup.objects.create(cluster=prod, is_on=True)
+    monkeypatch.setattr(
+        continuous_backup, "periods", lambda cluster: pytest.fail("the storage was read")
+    )
+    observe(FULL)
+    assert firing()
+
+
+def test_unreadable_backup_is_overdue_only_after_the_allowed_lag(prod, monkeypatch) -> None:
+    def fail(cluster: Cluster) -> None:
+        raise OSError("the storage doesn't respond")
+
+    def checked() -> set[str]:
+        for _ in range(CHECKS_MIN):
+            check_backups()
+        return firing()
+
+    ContinuousBackup.objects.create(cluster=prod, is_on=True)
+    ContinuousBackup.objects.update(changed_at=now() - timedelta(days=1))
+    monkeypatch.setattr(continuous_backup, "periods", fail)
+    assert checked() == {"backup-failed"}
+    Alert.objects.update(started_at=now() - LAG_MAX)
+    assert checked() == {"backup-failed", "backup-overdue"}
+    Alert.objects.update(started_at=now())
+    assert "backup-overdue" in checked(), "a new failure doesn't resolve a known lag"
 
 
 def test_stalled_background_work_alerts(cluster, as_admin, recipient) -> None:

@@ -18,7 +18,7 @@ from console.domain.byte_text import show
 from console.jobs import runner
 from console.jobs.backups import continuous
 from console.models import Alert, AuditRow, Cluster, ContinuousBackup
-from console.monitoring.alerts import check_clusters
+from console.monitoring.alerts import check_backups
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
 from kvserver.backup import format, open_target, read_catalog
@@ -83,7 +83,7 @@ def running() -> set[threading.Thread]:
 
 def firing() -> set[str]:
     for _ in range(CHECKS_MIN):
-        check_clusters()
+        check_backups()
     return {alert.kind for alert in Alert.objects.firing() if alert.kind.startswith("backup")}
 
 
