@@ -318,6 +318,15 @@ def test_snapshot_save_writes_a_complete_file_or_no_file(
     assert (result.code, list(tmp_path.iterdir())) == (5, [path])
 
 
+def test_snapshot_save_with_several_endpoints_uses_one_that_serves_reads(
+    server: ServerProcess, tmp_path: Path
+) -> None:
+    save = ("snapshot", "save", str(tmp_path / "backup.db"))
+    failed = call("--endpoints=127.0.0.1:1,127.0.0.1:2", "--command-timeout=100ms", *save)
+    assert failed.code == 5 and "name only that member" in failed.err
+    assert call(f"--endpoints=127.0.0.1:1,{server.client_url}", *save).code == 0
+
+
 def test_snapshot_with_a_wrong_digest_is_not_saved(
     kvctl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
