@@ -1,5 +1,5 @@
 """Adds to wheels what pyproject.toml can't describe: the console's templates and static files, the
-guides, and compiled modules (kvserver/platform/compiled.py).
+guides, the alert rules and the dashboard, and compiled modules (kvserver/platform/compiled.py).
 
 If compiling fails, for example without a C compiler, a wheel contains only the sources.
 KEYDECK_COMPILED=1 makes that an error, and 0 compiles nothing. `quick` is 1 without optimization.
@@ -42,6 +42,7 @@ class BuildPackages(build_py):
             site_only = ignore_patterns("spec", "reference", "index.md", "*.py", "*.css", "__*")
             guides = Path(self.build_lib, "kvserver", "docs")
             copytree("docs", guides, ignore=site_only, dirs_exist_ok=True)
+            copytree("deploy/chart/files", guides.with_name("files"), dirs_exist_ok=True)
 
 
 class BuildCompiledModules(build_ext):

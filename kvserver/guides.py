@@ -15,6 +15,11 @@ from typing import NamedTuple
 PACKAGE = Path(__file__).resolve().parent
 DIRECTORY = PACKAGE / "docs" if (PACKAGE / "docs").is_dir() else PACKAGE.parent / "docs"
 """The documentation, in the installed package or in a checkout."""
+FILES_DIRECTORY = (
+    PACKAGE / "files" if (PACKAGE / "files").is_dir() else PACKAGE.parent / "deploy/chart/files"
+)
+FILES = ("alerts.yaml", "dashboard.json")
+"""The files for Prometheus and Grafana in `FILES_DIRECTORY`, which the chart also uses."""
 PAGES = (
     "tutorial.md",
     "guides/*.md",

@@ -50,6 +50,13 @@ def test_guide_with_pictures_is_printed_without_them() -> None:
     assert "![" not in printed and "\n\n\n" not in printed
 
 
+@pytest.mark.parametrize("name", ["alerts.yaml", "dashboard.json"])
+def test_file_for_monitoring_is_printed_unchanged(name: str) -> None:
+    assert (
+        call("guide", name).out == (guides.PACKAGE.parent / "deploy/chart/files" / name).read_text()
+    )
+
+
 def test_guide_without_a_topic_lists_the_topics() -> None:
     assert re.search(r"^differences +Differences from etcd$", call("guide").out, re.MULTILINE)
 

@@ -19,7 +19,8 @@ PICTURE = re.compile(r"^!\[.*\]\(.*\)$\n*", re.MULTILINE)
     "guide",
     cls=Command,
     arguments="[<topic> [<section>]]",
-    help="Print a guide, or list the topics. A section is named like its heading, with hyphens.",
+    help="Print a guide, or list the topics. A section is named like its heading, with hyphens. "
+    "The topics alerts.yaml and dashboard.json are files for Prometheus and Grafana.",
 )
 def guide(arguments: tuple[str, ...]) -> None:
     topics = guides.topics()
@@ -27,6 +28,9 @@ def guide(arguments: tuple[str, ...]) -> None:
         width = max(map(len, topics), default=0)
         for topic, path in topics.items():
             print(f"{topic:{width}}  {guides.sections(path)[0].title}")
+        return
+    if arguments[0] in guides.FILES:
+        print((guides.FILES_DIRECTORY / arguments[0]).read_text(encoding="utf-8"), end="")
         return
     sections = guides.sections(_look_up_choice("topic", arguments[0], topics))
     anchor = guides.anchor_of(" ".join(arguments[1:])) or sections[0].anchor

@@ -27,7 +27,7 @@ DIRECTORY = REPOSITORY / "build" / "installation"
 EXTRAS = "operator,tracing,postgres"
 CONSTRAINTS = REPOSITORY / "constraints.txt"
 WHEEL_FILES = ("LICENSE", "MANIFEST.in", "README.md", "pyproject.toml", "setup.py")
-WHEEL_FOLDERS = ("console", "docs", "kvserver", "static", "templates")
+WHEEL_FOLDERS = ("console", "deploy/chart/files", "docs", "kvserver", "static", "templates")
 PRINT_COMPILED_DIRECTORY = "import kvserver.platform.compiled as c; print(c.compiled_directory())"
 
 
