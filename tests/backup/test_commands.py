@@ -248,7 +248,11 @@ def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Ser
 
 @pytest.mark.parametrize("files", [("old", "new"), ("new", "new")])
 @pytest.mark.integration
-def test_doctor_finds_members_restored_from_different_files(server, tmp_path, files) -> None:
+def test_doctor_finds_members_restored_from_different_files(
+    server, tmp_path, files, monkeypatch
+) -> None:
+    if "old" in files:  # like etcdutl, give the members one cluster ID although their data differs
+        monkeypatch.setattr("kvserver.storage.bbolt.restore._restored_cluster_id", lambda *_: 1)
     for name in ("old", "new"):
         call("--endpoints", server.client_url, "put", "k", name)
         call("--endpoints", server.client_url, "snapshot", "save", str(tmp_path / name))
