@@ -18,6 +18,7 @@ x-member-settings: &member-settings
   ETCD_LISTEN_METRICS_URLS: http://127.0.0.1:2381
   ETCD_INITIAL_CLUSTER: keydeck-1=http://keydeck-1:2380,keydeck-2=http://keydeck-2:2380,keydeck-3=http://keydeck-3:2380
   ETCD_AUTO_COMPACTION_RETENTION: 24h
+  ETCD_AUTO_COMPACTION_RETENTION_MIN: 5m
 
 services:
   keydeck-1:

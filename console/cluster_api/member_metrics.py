@@ -22,9 +22,11 @@ from kvserver.admin.health.activity import (
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
+    EARLY_COMPACTION,
     LAST_REPAIR,
     MEMORY_SHORTAGE,
     QUOTA,
+    RETENTION_MIN,
     VERSION,
     Metrics,
     read_metrics,
@@ -42,6 +44,8 @@ METRIC_NAMES = (
     CERTIFICATE_END,
     LAST_REPAIR,
     MEMORY_SHORTAGE,
+    EARLY_COMPACTION,
+    RETENTION_MIN,
     QUOTA,
     VERSION,
     ETCD_VERSION,

@@ -99,7 +99,11 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
     accepts etcd's flags."""
     program = os.environ.get("KEYDECK_MEMBER_COMMAND")
     initial = ",".join(f"{other.name}={other.peer_url}" for other in cluster)
-    has_retention = any(name.startswith("ETCD_AUTO_COMPACTION_") for name in os.environ)
+    retention = []
+    if not any(f"ETCD_AUTO_COMPACTION_{name}" in os.environ for name in ("RETENTION", "MODE")):
+        retention.append("--auto-compaction-retention=24h")
+        if not program and "ETCD_AUTO_COMPACTION_RETENTION_MIN" not in os.environ:
+            retention.append("--auto-compaction-retention-min=5m")  # etcd doesn't have this flag
     return [
         *(program.split() if program else [sys.executable, "-P", "-m", "kvserver"]),
         f"--name={member.name}",
@@ -109,7 +113,7 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
         f"--listen-peer-urls={member.peer_url}",
         f"--initial-advertise-peer-urls={member.peer_url}",
         f"--initial-cluster={initial}",
-        *([] if has_retention else ["--auto-compaction-retention=24h"]),
+        *retention,
     ]
 
 

@@ -225,6 +225,8 @@ class Core:
             member.revoker,
             member.ticker,
             self.storage,
+            member.defragmenter,
+            member.applier.quota_bytes,
             deps.lag_probe_seconds,
         )
 

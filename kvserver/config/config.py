@@ -80,6 +80,7 @@ class Config(NamedTuple):
     strict_reconfig_check: bool
     pre_vote: bool
     auto_compaction_retention: str
+    auto_compaction_retention_min: float
     auto_compaction_mode: str
     max_learners: int
     v2_deprecation: str

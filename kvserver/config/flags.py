@@ -206,6 +206,9 @@ _define_flags(
     ("pre-vote", BOOL, "true", "Run a pre-vote before an election."),
     ("auto-compaction-retention", STRING, "0",
      "History to keep: hours, a duration such as 30m, or revisions; 0 disables compaction."),
+    ("auto-compaction-retention-min", DURATION, "0s",
+     "Shortest history to keep, such as 5m. If it is set, older history is compacted early when "
+     "the database nears its quota."),
     ("auto-compaction-mode", STRING, "periodic",
      "How to read --auto-compaction-retention: periodic (a time) or revision (a number of "
      "revisions)."),

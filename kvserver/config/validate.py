@@ -29,6 +29,7 @@ def validate(config: Config) -> None:
     _check_urls(config)
     _check_bootstrap(config)
     _check_timing(config)
+    _check_retention(config)
     _check_tls(config)
     _check_certificates(config)
     _check_gates(config)
@@ -142,6 +143,20 @@ def _check_timing(config: Config) -> None:
     _reject_if(
         config.compact_hash_check_time <= 0,
         f"--compact-hash-check-time must be >0 (set to {formatted})",
+    )
+
+
+def _check_retention(config: Config) -> None:
+    flag = "--auto-compaction-retention-min"
+    shortest = config.auto_compaction_retention_min
+    _reject_if(shortest and shortest < 1, f"{flag} must be at least 1s, or 0 to turn it off")
+    _reject_if(
+        shortest and config.auto_compaction_revisions,
+        f"{flag} needs --auto-compaction-mode=periodic",
+    )
+    _reject_if(
+        0 < config.auto_compaction_seconds < shortest,
+        f"{flag} must not be longer than --auto-compaction-retention",
     )
 
 

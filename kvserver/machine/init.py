@@ -31,7 +31,10 @@ from kvserver.tls.authority import new_authority
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
 
-DEFAULT_VARIABLES = {"ETCD_AUTO_COMPACTION_RETENTION": "24h"}
+DEFAULT_VARIABLES = {
+    "ETCD_AUTO_COMPACTION_RETENTION": "24h",
+    "ETCD_AUTO_COMPACTION_RETENTION_MIN": "5m",
+}
 GIB = 2**30
 QUOTA_FACTOR = 3
 """The quota of a copy, as a multiple of its source's size. It leaves room for the history, and for

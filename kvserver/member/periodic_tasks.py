@@ -19,8 +19,9 @@ from kvserver.limits import (
 )
 from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.consensus.ticker import Ticker
+from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.maintenance.auto_compaction import make_compactor
+from kvserver.member.maintenance.auto_compaction import EarlyCompactor, make_compactor
 from kvserver.member.maintenance.lease_revoker import LeaseRevoker
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.runtime import Runtime
@@ -98,6 +99,8 @@ class PeriodicTasks:
         revoker: LeaseRevoker,
         ticker: Ticker,
         storage: MemberStorage,
+        defragmenter: Defragmenter,
+        quota_bytes: int,
         lag_probe_seconds: float = PROBE_SECONDS,
     ) -> None:
         self.lag = LagProbe(runtime.loop, runtime.clock, lag_probe_seconds)
@@ -114,6 +117,9 @@ class PeriodicTasks:
         self._ticker = ticker
         self._storage = storage
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
+        self._defragmenter = defragmenter
+        self._quota_bytes = quota_bytes
+        self._early_compactor = EarlyCompactor(runtime.config.auto_compaction_retention_min)
         self._heartbeat_seconds = runtime.config.heartbeat_seconds
         self._handles: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
@@ -125,6 +131,8 @@ class PeriodicTasks:
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
         if self._compactor is not None:
             self._every(min(self._compactor.step_seconds, 1.0), self._auto_compact)
+        if self._runtime.config.auto_compaction_retention_min and self._quota_bytes > 0:
+            self._every(min(self._early_compactor.step_seconds, 1.0), self._compact_early)
 
     def stop(self) -> None:
         self.lag.stop()
@@ -187,6 +195,38 @@ class PeriodicTasks:
             if error is None or error.message == errors.Compacted.message:
                 compactor.done(self._clock.monotonic(), revision)
 
+        self._propose_compaction(revision, done)
+
+    def _compact_early(self) -> None:
+        store = self._store
+        backend = self._storage.backend
+        compactor = self._early_compactor
+        used_share = backend.size_in_use_bytes / self._quota_bytes
+        compactor.observe(self._clock.monotonic(), store.revision, used_share)
+        is_making_room = store.compactions.jobs or self._defragmenter.is_running
+        if is_making_room or not self._leadership.is_leader:
+            return
+        revision = compactor.due(store.revision, store.compact_revision)
+        if revision is None:
+            return
+
+        def done(error: errors.RequestError | None) -> None:
+            if error is None:
+                compactor.done()
+                self._runtime.counters.early_compaction_time = self._clock.wall()
+                self._log.info(
+                    "shortened the history, because the database nears its quota",
+                    compact_revision=revision,
+                    kept_revisions=store.revision - revision,
+                    **database_sizes(backend),
+                    quota_bytes=self._quota_bytes,
+                )
+
+        self._propose_compaction(revision, done)
+
+    def _propose_compaction(
+        self, revision: int, done: Callable[[errors.RequestError | None], None]
+    ) -> None:
         request = rpc_pb2.CompactionRequest(revision=revision)
         try:
             self._proposals.propose(Kind.COMPACTION, request, CallbackWaiter(done))

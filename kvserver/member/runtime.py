@@ -25,6 +25,8 @@ class Counters:
         self.slow_read_indexes = 0
         self.late_heartbeats = 0
         self.leases_expired = 0
+        self.early_compaction_time = 0.0
+        """The Unix time at which this member last compacted because of the quota, or 0."""
 
 
 class Wakeup:

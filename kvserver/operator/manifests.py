@@ -313,8 +313,9 @@ def _server(spec: ClusterSpec, name: str, start: StartOptions) -> Manifest:
         "initial-cluster-state": "$(INITIAL_STATE)",
         "initial-cluster-token": spec.uid,
     }
-    # The next two options are passed as environment variables, because etcd 3.5 rejects unknown
+    # The next three options are passed as environment variables, because etcd 3.5 rejects unknown
     # flags but ignores unknown variables.
+    retention_min = flags.pop("auto-compaction-retention-min", "0s")
     gates = "InitialCorruptCheck=true"
     if more_gates := flags.pop("feature-gates", ""):
         gates += f",{more_gates}"
@@ -341,6 +342,7 @@ def _server(spec: ClusterSpec, name: str, start: StartOptions) -> Manifest:
             NAMESPACE_VARIABLE,
             _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),
             _from_annotation("INITIAL_STATE", INITIAL_STATE),
+            {"name": "ETCD_AUTO_COMPACTION_RETENTION_MIN", "value": retention_min},
             {"name": "ETCD_FEATURE_GATES", "value": gates},
             {"name": "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "value": skips_lookup},
             *_client_environment(spec),

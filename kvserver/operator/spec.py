@@ -13,7 +13,7 @@ from kvserver.operator.state import Recovery
 
 RESOURCES_DEFAULT = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 """The members' default resource requests. A node evicts pods without requests first."""
-COMPACTION_DEFAULT = {"auto-compaction-retention": "1h"}
+COMPACTION_DEFAULT = {"auto-compaction-retention": "1h", "auto-compaction-retention-min": "5m"}
 """Compaction is enabled by default, because the history would otherwise fill the quota."""
 
 
@@ -79,7 +79,8 @@ class ClusterSpec:
         recovery = spec.get("recovery")
         continuous = spec.get("continuousBackup")
         options = spec.get("options", {})
-        if options.get("auto-compaction-mode") != "revision":
+        has_retention = "auto-compaction-retention" in options
+        if not has_retention and options.get("auto-compaction-mode") != "revision":
             options = {**COMPACTION_DEFAULT, **options}
         return cls(
             name=meta["name"],

@@ -156,3 +156,21 @@ async def test_alarm_from_before_a_restart_is_cleared_if_the_quota_was_raised(
             await logs(member, "clearing the NOSPACE alarm, because there is room again")
         assert await defragmentations(member) == 0
         assert await has_alarm(member) is not is_enabled
+
+
+EARLY = {"quota_backend_bytes": QUOTA_BYTES, "auto_compaction_retention_min": 1.0}
+SHORTENED = "shortened the history, because the database nears its quota"
+
+
+async def test_early_compaction_that_frees_too_little_is_followed_by_one_copy(tmp_path) -> None:
+    async with running(tmp_path, LIMITS, **EARLY) as member:
+        for number in range(26):
+            await member.kv.Put(rpc.PutRequest(key=b"%d" % number, value=bytes(VALUE_BYTES)))
+        await logs(member, SHORTENED)
+        await logs(member, "finished defragment")
+        for revision in range(25, 28):
+            await member.kv.Compact(rpc.CompactionRequest(revision=revision, physical=True))
+            assert await defragmentations(member) == 1
+        with pytest.raises(grpc.RpcError, match="database space exceeded"):
+            for number in range(26, 50):
+                await member.kv.Put(rpc.PutRequest(key=b"%d" % number, value=bytes(VALUE_BYTES)))

@@ -67,6 +67,16 @@ def checked(*arguments: str, default_host: str = "") -> Config:
             "https://127.0.0.1:1 with HTTPS scheme",
         ),
         (["--auto-compaction-mode=foo"], 'unknown auto-compaction-mode "foo"'),  # case 12 (live)
+        (["--auto-compaction-retention-min=-5m"], "must be at least 1s"),
+        (["--auto-compaction-retention-min=2h", "--auto-compaction-retention=1"], "not be longer"),
+        (
+            [
+                "--auto-compaction-retention-min=5m",
+                "--auto-compaction-retention=9",
+                "--auto-compaction-mode=revision",
+            ],
+            "needs --auto-compaction-mode=periodic",
+        ),
         (["--auto-compaction-mode="], "undefined auto-compaction-mode"),
         (["--auto-compaction-retention=soon"], "error parsing CompactionRetention: "),
         (["--auto-compaction-retention=-1h"], 'CompactionRetention: negative value "-1h"'),

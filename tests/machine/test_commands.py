@@ -20,6 +20,7 @@ from kvserver.machine import backups
 from kvserver.machine.addresses import client_endpoint, client_urls
 from kvserver.machine.cluster import Cluster
 from kvserver.machine.discovery import root_config
+from kvserver.machine.init import DEFAULT_VARIABLES
 from kvserver.machine.refresh import refresh
 from kvserver.machine.services import BACKUP, CONSOLE, MEMBER, shared_server_variables
 from kvserver.machine.state import SETTINGS_KEY
@@ -116,7 +117,7 @@ def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp
     first = put(m1, "first")
     m1.machine.set_variables("backup", {"BACKUP_KEEP": "720h"})
     m1.machine.set_variables(
-        "server", {"ETCD_MAX_TXN_OPS": "5", "ETCD_AUTO_COMPACTION_RETENTION": ""}
+        "server", {"ETCD_MAX_TXN_OPS": "5"} | dict.fromkeys(DEFAULT_VARIABLES, "")
     )
     m1.keydeck("refresh")
     second = put(m1, "second")

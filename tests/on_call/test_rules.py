@@ -35,6 +35,7 @@ def down(*names: str) -> dict[str, str]:
 FSYNC = "etcd_disk_wal_fsync_duration_seconds_bucket"
 ALARMS = "etcd_debugging_server_alarms"
 CERTIFICATE = member("keydeck_certificate_expiry_timestamp_seconds", labels='flag="peer-cert-file"')
+COMPACTS_EARLY = {member("keydeck_auto_compaction_retention_min_seconds"): "300x60"}
 HEALTHY = {
     CERTIFICATE: f"{22 * 86400}x60",
     **{member("up", name): ONE for name in ("m1", "m2", "m3")},
@@ -83,6 +84,11 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
     ({member("etcd_mvcc_db_total_size_in_bytes"): "900x60"}, ["EtcdDatabaseNearlyFull warning m1"]),
     (
         {member("etcd_mvcc_db_total_size_in_use_in_bytes"): "100+1x60"},
+        ["EtcdDatabaseFillsUpSoon warning m1"],
+    ),
+    (COMPACTS_EARLY | {member("etcd_mvcc_db_total_size_in_use_in_bytes"): "500+1x60"}, []),
+    (
+        COMPACTS_EARLY | {member("etcd_mvcc_db_total_size_in_use_in_bytes"): "700+1x60"},
         ["EtcdDatabaseFillsUpSoon warning m1"],
     ),
     ({member(FSYNC, labels='le="0.008"'): "0+90x60"}, ["EtcdSlowDisk warning m1"]),

@@ -53,6 +53,12 @@ def test_restarted_member_keeps_its_options_and_compacts_by_default() -> None:
     assert {"--log-level=info", "--auto-compaction-retention=1h"} <= set(command)
 
 
+def test_shortest_history_is_a_variable_because_etcd_rejects_the_flag() -> None:
+    container = restarted(FakeApi())["spec"]["containers"][0]
+    assert {"name": "ETCD_AUTO_COMPACTION_RETENTION_MIN", "value": "5m"} in container["env"]
+    assert "retention-min" not in " ".join(container["command"])
+
+
 @pytest.mark.parametrize("mode", ["periodic", "revision"])
 def test_default_retention_applies_only_to_periodic_compaction(mode: str) -> None:
     api = FakeApi()

@@ -28,6 +28,7 @@ from console.jobs import runner, worker
 from console.jobs.maintenance.size_scan import stages, usage_by_prefix
 from console.models import Job
 from console.monitoring.past_samples import sizes_in_use
+from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.forms import Form
@@ -139,7 +140,8 @@ def _forecast(request: ConsoleRequest, files: list[FileSizes]) -> Forecast | Non
         if job.result.get("members")
     ]
     quotas = [file.quota_bytes for file in files if file.quota_bytes > 0]
-    quota = min(quotas, default=0)
+    poll = sampler.latest(request.cluster)
+    quota = 0 if poll and poll.health.is_growth_bounded else min(quotas, default=0)
     return forecast(sizes_in_use(request.cluster), quota) or forecast(scanned_sizes, quota)
 
 

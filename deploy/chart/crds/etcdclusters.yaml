@@ -79,6 +79,7 @@ spec:
                   description: >-
                     Flags of the server without the leading dashes, such as quota-backend-bytes. Sizes may have a unit, such as 4Gi.
                     auto-compaction-retention is 1h by default, unless auto-compaction-mode is revision.
+                    With that default, auto-compaction-retention-min is 5m.
                   type: object
                   maxProperties: 64
                   additionalProperties: {type: string, maxLength: 4096}

@@ -56,7 +56,11 @@ groups:
           summary: "The database of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
           description: When it is full, writes fail. Free space in the console, or raise quota-backend-bytes.
       - alert: EtcdDatabaseFillsUpSoon
-        expr: predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 24 * 3600) > (etcd_server_quota_backend_bytes > 0)
+        # While Keydeck's early compactions work, they keep the size in use below 70 % of the quota.
+        expr: >-
+          predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 24 * 3600) > (etcd_server_quota_backend_bytes > 0)
+          unless (keydeck_auto_compaction_retention_min_seconds > 0
+          and etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes < 0.7)
         for: 30m
         labels: {severity: warning}
         annotations:

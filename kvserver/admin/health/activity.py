@@ -12,12 +12,14 @@ from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     CPU,
+    EARLY_COMPACTION,
     LATENCIES,
     MEMORY,
     QUOTA,
     READS,
     REQUEST_TIMES,
     REQUESTS,
+    RETENTION_MIN,
     STARTED,
     VERSION,
     WATCHERS,
@@ -116,6 +118,8 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
         status=status,
         last_repair=metrics.last_repair(),
         certificate_ends={labels["flag"]: end for labels, end in metrics.values(CERTIFICATE_END)},
+        compacts_early=metrics.total(RETENTION_MIN) > 0,
+        early_compaction_time=metrics.total(EARLY_COMPACTION),
         memory_shortage=metrics.memory_shortage(),
         p99_seconds=p99_seconds,
     )

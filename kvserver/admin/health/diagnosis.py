@@ -30,6 +30,8 @@ APPLIED_LAG_MAX = 1_000
 RAFT_LAG_MAX = 5_000
 """How far a member's Raft commit index may trail the others before that is reported."""
 QUOTA_SHARE_MAX = 0.8
+EARLY_COMPACTION_SHARE_MAX = 0.7
+"""While early compactions work, they keep the pages in use below this share of the quota."""
 FREE_SHARE_MAX = 0.5
 FREE_BYTES_MIN = 100_000_000
 """The amount of free space in a database from which defragmentation is worthwhile."""
@@ -232,6 +234,14 @@ class Health:
         is_reported = any(_reports_no_leader(row.member) for row in self.rows)
         return is_reported and not (self.has_quorum or self.leader)
 
+    @property
+    def is_growth_bounded(self) -> bool:
+        """Whether early compactions limit the database's size, so that its growth is no problem."""
+        if not (self.leader and self.leader.compacts_early and self.leader.status):
+            return False
+        status = self.leader.status
+        return status.db_in_use_bytes < EARLY_COMPACTION_SHARE_MAX * status.db_quota_bytes
+
     def has_finding(self, finding_id: str) -> bool:
         return any(finding.id == finding_id for finding in self.findings)
 
@@ -259,6 +269,7 @@ def diagnose(observation: Observation) -> Health:
         *_check_certificates(observation),
         *_check_repairs(observation),
         *_check_space(rows, alarms),
+        *_check_history(observation),
         *_check_raft(observation, rows, leader),
         *_check_memory(members),
         *_check_latencies(members),
@@ -751,6 +762,17 @@ def _check_space(rows: Sequence[MemberHealth], alarms: Sequence[Alarm]) -> list[
         largest = _mebibytes(max(status.db_size_bytes for _, status in statuses))
         return [Finding("space", Severity.OK, "Space", f"The largest database is {largest}.")]
     return findings
+
+
+def _check_history(observation: Observation) -> Iterator[Finding]:
+    compacted_at = max((member.early_compaction_time for member in observation.members), default=0)
+    if compacted_at and observation.wall_seconds - compacted_at < DAY_SECONDS:
+        summary = (
+            "The quota has shortened the history: old versions were compacted early, most recently "
+            f"at {utc(compacted_at):%Y-%m-%d %H:%M} UTC."
+        )
+        advice = "To keep more history, raise --quota-backend-bytes."
+        yield Finding("history-shortened", Severity.OK, "History shortened", summary, advice)
 
 
 def _check_raft(

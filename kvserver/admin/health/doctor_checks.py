@@ -28,10 +28,12 @@ from kvserver.admin.health.diagnosis import SLOW_SECONDS, Finding, Health, Sever
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
+    EARLY_COMPACTION,
     LAST_REPAIR,
     LATENCIES,
     MEMORY_SHORTAGE,
     QUOTA,
+    RETENTION_MIN,
     VERSION,
     Metrics,
     read_metrics,
@@ -63,6 +65,8 @@ METRICS = (
     PEER_URL,
     LAST_REPAIR,
     MEMORY_SHORTAGE,
+    EARLY_COMPACTION,
+    RETENTION_MIN,
     QUOTA,
     VERSION,
     COMPACTED,
@@ -208,7 +212,9 @@ def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Fin
     `revision` is the current revision, and `readings` has the metrics of each member."""
     known = [metrics for metrics in readings if metrics.single(COMPACTED) is not None]
     is_compacted = any(metrics.total(COMPACTED) > 0 for metrics in known)
-    has_auto_compaction = any(metrics.total(AUTO_COMPACTION) for metrics in known)
+    has_auto_compaction = any(
+        metrics.total(AUTO_COMPACTION) or metrics.total(RETENTION_MIN) for metrics in known
+    )
     if not known or is_compacted or has_auto_compaction:
         return
     summary = f"The history has never been compacted, and has reached revision {revision}."

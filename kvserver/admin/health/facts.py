@@ -96,6 +96,10 @@ class Member:
     holds the most memory."""
     also_reached_at: tuple[str, ...] = ()
     """The other endpoints at which the member responded, such as a load balancer."""
+    compacts_early: bool = False
+    """Whether the member runs with --auto-compaction-retention-min."""
+    early_compaction_time: float = 0.0
+    """The Unix time at which the member last shortened the history because of the quota, or 0."""
 
     @property
     def hex_id(self) -> str:

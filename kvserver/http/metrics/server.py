@@ -37,6 +37,11 @@ def register_raft(
     registry.gauge(
         "etcd_server_has_leader", "1 if a leader is known.", lambda: leadership.has_leader
     )
+    registry.gauge(
+        "keydeck_early_compaction_timestamp_seconds",
+        "When this member, as the leader, last shortened the history because of the quota; or 0.",
+        lambda: counters.early_compaction_time,
+    )
     registry.gauge("etcd_server_is_leader", "1 on the leader.", lambda: leadership.is_leader)
     registry.gauge("etcd_server_is_learner", "1 on a learner.", lambda: leadership.is_learner)
     registry.counter(
@@ -116,6 +121,11 @@ def register_settings(registry: Registry, config: Config) -> None:
         "keydeck_auto_compaction_enabled",
         "1 if --auto-compaction-retention is set.",
         lambda: bool(config.auto_compaction_seconds or config.auto_compaction_revisions),
+    )
+    registry.gauge(
+        "keydeck_auto_compaction_retention_min_seconds",
+        "The value of --auto-compaction-retention-min.",
+        lambda: config.auto_compaction_retention_min,
     )
     registry.gauge(
         "keydeck_force_new_cluster_enabled",

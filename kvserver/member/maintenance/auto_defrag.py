@@ -13,7 +13,7 @@ from typing import Final
 from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
-from kvserver.member.maintenance.space_policy import Remedy
+from kvserver.member.maintenance.space_policy import Remedy, needs_early_defragmentation
 from kvserver.member.runtime import Runtime
 from kvserver.member.state_machines import StateMachines
 from kvserver.platform.scheduler import Job
@@ -24,7 +24,7 @@ REPEAT_SECONDS_MIN: Final = 3600.0
 a failed attempt would be repeated at once, and a busy member would copy its file after every
 compaction."""
 RETRY_SECONDS: Final = 60.0
-"""The delay before a failed attempt is repeated while writes are refused."""
+"""The delay before a failed attempt is repeated, if it is urgent."""
 
 
 class AutoDefrag:
@@ -56,6 +56,12 @@ class AutoDefrag:
         self._failed_at = -math.inf
         self._defragmented_compact_revision = 0
         """The compact revision at the last defragmentation."""
+        self._compacts_early = runtime.config.auto_compaction_retention_min > 0
+        self._measured_compact_revision = 0
+        self._compacted_bytes = 0
+        """The bytes in use after the last compaction; 0 if a defragmentation has followed it."""
+        self._defragmented_bytes = 0
+        """The fewest bytes that were in use since the last defragmentation."""
 
     def start(self) -> None:
         self._checks.wake(self._limits.defrag_check_seconds)
@@ -70,7 +76,7 @@ class AutoDefrag:
         is_busy = self._defragmenter.is_running or self._storage.is_installing
         if is_busy or self._state.store.compactions.jobs or self._scheduler.is_stopped:
             return False
-        if remedy is Remedy.DEFRAGMENT_NOW:
+        if remedy is Remedy.DEFRAGMENT_NOW or self._is_due_before_alarm():
             return now >= self._failed_at + RETRY_SECONDS
         copy_seconds = (
             self._storage.backend.size_in_use_bytes / self._limits.defrag_bytes_per_second
@@ -87,8 +93,28 @@ class AutoDefrag:
         due_at = self._mostly_free_since + (len(earlier_members) + 1) * turn_seconds
         return now >= max(due_at, self._attempted_at + REPEAT_SECONDS_MIN)
 
+    def _is_due_before_alarm(self) -> bool:
+        return self._compacted_bytes > 0 and needs_early_defragmentation(
+            self._quota.sizes(), self._compacted_bytes, self._defragmented_bytes
+        )
+
+    def _measure_finished_compaction(self) -> None:
+        store = self._state.store
+        storage = self._storage
+
+        def measure() -> None:
+            self._compacted_bytes = storage.backend.size_in_use_bytes
+            self._defragmented_bytes = min(self._defragmented_bytes, self._compacted_bytes)
+
+        if store.compact_revision > self._measured_compact_revision and not store.compactions.jobs:
+            self._measured_compact_revision = store.compact_revision
+            # Wait for two flushes, because the first may have begun before the last deletions.
+            storage.when_durable(lambda: storage.when_durable(measure))
+
     def _check(self) -> bool:
         self._quota.clear_if_resolved()
+        if self._compacts_early:
+            self._measure_finished_compaction()
         if self._is_due():
             disk_bytes = self._scheduler.loop.run_in_executor(
                 None, free_disk_bytes, self._directory
@@ -118,6 +144,8 @@ class AutoDefrag:
             self._defragmented_compact_revision = 0
         else:
             self._failed_at = -math.inf
+            self._compacted_bytes = 0
+            self._defragmented_bytes = self._storage.backend.size_in_use_bytes
         self._checks.wake(0.0)
 
 

@@ -91,7 +91,7 @@ class QuotaAlarm:
         may clear it later. Called at startup, and after a snapshot or a replay."""
         self._owns_alarm = self._owns_alarm or self._is_active
 
-    def _sizes(self) -> Sizes:
+    def sizes(self) -> Sizes:
         backend = self._storage.backend
         # The file also needs room for the unflushed changes, and for a retry of a refused write.
         pending_and_refused_bytes = backend.pending_bytes + self._largest_refused_bytes
@@ -107,7 +107,7 @@ class QuotaAlarm:
         `has_caught_up` means that the member has just applied a backlog of entries."""
         has_alarm = self._applier.alarms.has_nospace
         return choose_remedy(
-            self._sizes(), self._free_bytes_min, has_alarm=has_alarm, has_caught_up=has_caught_up
+            self.sizes(), self._free_bytes_min, has_alarm=has_alarm, has_caught_up=has_caught_up
         )
 
     def clear_if_resolved(self) -> None:
@@ -153,7 +153,7 @@ class QuotaAlarm:
 
     def _may_be_bloated(self) -> bool:
         """Whether the file is near the quota, and compactions may have left free pages in it."""
-        return self._applier.store.compact_revision > 0 and self._sizes().exceeds(NEAR_QUOTA_SHARE)
+        return self._applier.store.compact_revision > 0 and self.sizes().exceeds(NEAR_QUOTA_SHARE)
 
     def _reclaim(self, failure: str = "") -> None:
         """Wait for the running compactions, then defragment. Repeat both while that can free enough

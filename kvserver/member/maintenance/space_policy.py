@@ -18,6 +18,10 @@ GAIN_SHARE_MIN: Final = 0.1
 GAIN_BYTES_MIN: Final = 128 * 1024
 """An immediate defragmentation must also free more than this many bytes, because even a file that
 was just defragmented has some free pages."""
+COMPACTED_SHARE_MAX: Final = 0.55
+"""An early compaction has freed too little if this share of the quota is still in use."""
+REGROWTH_SHARE_MIN: Final = 0.05
+"""By how much of the quota a database must outgrow its last defragmentation before an early one."""
 
 
 class Sizes(NamedTuple):
@@ -72,3 +76,17 @@ def choose_remedy(
     if free_bytes > max(sizes.in_use_bytes, free_bytes_min):
         return Remedy.DEFRAGMENT_IN_TURN
     return Remedy.NONE
+
+
+def needs_early_defragmentation(
+    sizes: Sizes, compacted_bytes: int, defragmented_bytes: int
+) -> bool:
+    """Whether a member with `--auto-compaction-retention-min` should defragment before the alarm.
+
+    A compaction can't free a page that also holds a long-lived key. `compacted_bytes` were in use
+    after the last compaction, and `defragmented_bytes` after the last defragmentation. A database
+    that hasn't grown since then isn't copied again, because its size is that of its data."""
+    taken_bytes = sizes.file_bytes if sizes.exceeds(NEAR_QUOTA_SHARE) else compacted_bytes
+    is_large = 0 < COMPACTED_SHARE_MAX * sizes.quota_bytes <= taken_bytes
+    growth_bytes_min = max(REGROWTH_SHARE_MIN * sizes.quota_bytes, GAIN_BYTES_MIN)
+    return is_large and taken_bytes - defragmented_bytes >= growth_bytes_min

@@ -345,3 +345,14 @@ def test_history_is_kept_if_defragmenting_is_enough(errors, in_use_bytes, compac
     assert "compaction" not in finding.command
     assert finding.advice.startswith("Defragment")
     assert ("history" in finding.advice) == compacts
+
+
+@pytest.mark.parametrize(("size_bytes", "is_bounded"), [(650, True), (850, False)])
+def test_shortened_history_is_a_problem_only_near_the_quota(size_bytes, is_bounded) -> None:
+    member = responding(
+        1, db_size_bytes=size_bytes, db_in_use_bytes=size_bytes, db_quota_bytes=1000
+    )
+    assert not health_of([member]).is_growth_bounded
+    health = health_of([replace(member, compacts_early=True, early_compaction_time=1.0)])
+    assert health.has_finding("history-shortened")
+    assert health.is_growth_bounded == (not health.problems) == is_bounded

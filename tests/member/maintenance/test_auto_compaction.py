@@ -1,6 +1,10 @@
 """Auto-compaction with simulated time (spec/kv.md §10)."""
 
-from kvserver.member.maintenance.auto_compaction import PeriodicCompactor, RevisionCompactor
+from kvserver.member.maintenance.auto_compaction import (
+    EarlyCompactor,
+    PeriodicCompactor,
+    RevisionCompactor,
+)
 
 
 def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) -> list[tuple]:
@@ -72,3 +76,37 @@ def test_auto_compaction_in_revision_mode_keeps_the_newest_revisions() -> None:
     assert compactor.due(600.0, 51, True) is None, "the same revision again"
     assert compactor.due(900.0, 8, True) is None, "nothing to compact yet"
     assert compactor.due(1200.0, 60, False) is None, "not the leader"
+
+
+def early_compactions(used_shares: list[float], quiet_seconds: int = 1000) -> list[int]:
+    """Write one revision a second, with a shortest history of 100 s. After `quiet_seconds`, the
+    database has one of `used_shares` in each second. Return the compacted revisions."""
+    compactor = EarlyCompactor(100.0)
+    compacted = [0]
+    for now, share in enumerate([0.1] * quiet_seconds + used_shares, 1):
+        compactor.observe(now, now, share)
+        if revision := compactor.due(now, compacted[-1]):
+            assert revision <= now - 100
+            compacted.append(revision)
+            compactor.done()
+    return compacted[1:]
+
+
+def test_history_stays_far_from_the_quota() -> None:
+    assert early_compactions([0.59] * 500) == []
+
+
+def test_large_import_costs_only_a_quarter_of_the_history() -> None:
+    assert early_compactions([0.85] * 500) == [251]
+
+
+def test_each_growth_near_the_quota_costs_another_quarter() -> None:
+    assert early_compactions([0.6, 0.61, 0.63, 0.45, 0.6]) == [251, 439, 581]
+
+
+def test_full_database_keeps_only_the_shortest_history() -> None:
+    assert early_compactions([0.95] * 50)[-1] == 941
+
+
+def test_restarted_leader_waits_for_the_shortest_history() -> None:
+    assert early_compactions([0.95] * 100, quiet_seconds=0) == []
