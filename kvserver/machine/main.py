@@ -18,9 +18,8 @@ from kvserver.client import CallFailed
 from kvserver.machine import founding, services
 from kvserver.machine.addresses import client_urls
 from kvserver.machine.aliases import changed_aliases, store_aliases
-from kvserver.machine.applications import certificate_steps
+from kvserver.machine.applications import Application, certificate_steps
 from kvserver.machine.boot import prepare_boot
-from kvserver.machine.certificates import LIFETIME_SECONDS
 from kvserver.machine.cluster import Cluster
 from kvserver.machine.discovery import find_settings
 from kvserver.machine.init import InitRequest, init_steps
@@ -232,6 +231,9 @@ def _read_invitation(path: str) -> Invitation:
     "--prefix", "prefixes", multiple=True, help="let the user read and write these keys; repeatable"
 )
 @click.option(
+    "--root", "is_root", is_flag=True, help="give the user full access, which Kubernetes needs"
+)
+@click.option(
     "--output",
     "-o",
     default="",
@@ -249,29 +251,29 @@ def certificate_command(
     machine: Machine,
     name: str,
     prefixes: tuple[str, ...],
+    is_root: bool,
     output: str,
     uses_password: bool,
     is_dry_run: bool,
 ) -> None:
-    """Give the application NAME a user, a role and a certificate, or renew its certificate."""
+    """Give the application NAME a user, a role and a certificate.
+
+    The certificate lasts as long as the cluster's CA. An existing user keeps its password."""
     invitation = invite(machine)
     cluster = Cluster(invitation.authorities, invitation.settings)
     retry(cluster.health)
     directory = Path(output or name).absolute()
     with cluster.client() as client:
-        steps = certificate_steps(
-            machine, client, name, prefixes, directory, uses_password=uses_password
-        )
+        application = Application(name, directory, prefixes, is_root, uses_password)
+        steps = certificate_steps(machine, client, application)
         if is_dry_run:
             print_steps(steps)
             return
         run_steps(steps)
-    expiry = local(machine.system.now() + LIFETIME_SECONDS)
     print(f"\nGive the application the files in {directory}.")
     print(f"  Endpoints  {client_urls(cluster.settings.addresses)}")
-    if (directory / "password").exists():
-        print(f"  Password   in {directory / 'password'}")
-    print(f"  Expires    {expiry:%Y-%m-%d}; repeat this command to renew it")
+    if application.password_file.exists():
+        print(f"  Password   in {application.password_file}")
 
 
 @keydeck.command("alias")
