@@ -19,6 +19,12 @@ BLOCKS = [one.code for one in read_examples(TEXT) if "covered by" not in one.opt
 NEXT_VERSION = "99.0.0"
 
 
+def recipe(application: str) -> list[str]:
+    """Return the code blocks of the section about an application."""
+    section = TEXT.partition(f"### {application}\n")[2].partition("\n##")[0]
+    return [example.code for example in read_examples(section)]
+
+
 def replace_with_next_release(wheels: Path) -> None:
     """Give Keydeck's wheel a higher version, and a changed unit."""
 

@@ -27,6 +27,7 @@ GO_VERSION = "1.26"
 H2SPEC_VERSION = "2.2.1"
 KUBERNETES_VERSION = "1.34"
 NEWEST_PYTHON = "3.15"
+PATRONI_VERSION = "4.1.6"
 GO_SETTINGS = {
     "CGO_ENABLED": "0",  # as etcd's own releases are built
     "GOTOOLCHAIN": "local",
@@ -117,17 +118,30 @@ def run_go(*arguments: str, directory: Path) -> str:
 
 
 def debian_files() -> Path:
-    """The files of a Debian machine with systemd and SSH, and a disabled nginx and Prometheus."""
+    """The files of a Debian machine with systemd and SSH. nginx, Prometheus, PostgreSQL and
+    Patroni are installed, but disabled."""
     packages = "systemd-sysv,dbus,openssh-server,iproute2,procps,python3-venv,ca-certificates,curl"
+    services = "nginx prometheus postgresql patroni"
 
     def install(target: Path) -> None:
         options = ["--variant=apt", "--dpkgopt=force-unsafe-io"]
-        options.append(f"--include={packages},nginx,prometheus")
-        options.append('--customize-hook=chroot "$1" systemctl disable nginx prometheus')
+        options.append(f"--include={packages},python3-etcd,{services}")
+        options.append(f'--customize-hook=chroot "$1" systemctl disable {services}')
         command = [system_program("mmdebstrap"), *options, "bookworm", target]
         subprocess.run(command, check=True, capture_output=True, text=True)
 
-    return _installed("debian-12", Tier.SYSTEM, install)
+    return _installed("debian-12-services", Tier.SYSTEM, install)
+
+
+def newest_patroni() -> Path:
+    """The directory with Patroni's Python package. It runs with the dependencies of Debian's."""
+
+    def install(target: Path) -> None:
+        options = ["--no-deps", f"--target={target}", f"patroni=={PATRONI_VERSION}"]
+        command = [sys.executable, "-m", "pip", "install", *options]
+        subprocess.run(command, check=True, capture_output=True, text=True)
+
+    return _installed(f"patroni-{PATRONI_VERSION}", Tier.SYSTEM, install)
 
 
 def from_conda(name: str, *packages: str, tier: Tier = Tier.SYSTEM) -> Path:
