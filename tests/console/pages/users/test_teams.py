@@ -65,6 +65,14 @@ def test_one_form_gives_a_team_its_prefix(admin, auth_admin, member) -> None:
     assert "unchanged" in states(admin.get(url("team_access", **TEAM)))
 
 
+def test_team_on_a_cluster_of_init_is_told_to_get_certificates(admin, auth_admin, monkeypatch):
+    assert "needs-certificate" not in states(admin.get(url("team_access")))
+    monkeypatch.setattr(Cluster, "is_from_init", True)
+    preview = admin.get(url("team_access", **TEAM))
+    for page in (preview, confirm(admin, preview)):
+        assert "needs-certificate" in states(page)
+
+
 def test_team_form_rejects_a_stale_preview_and_invalid_input(admin, auth_admin, cluster) -> None:
     preview = admin.get(url("team_access", **TEAM))
     auth_admin.role("pay", (2, b"/other/", b"/other0"))
