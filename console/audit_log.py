@@ -19,6 +19,7 @@ from django.utils.timezone import now
 from console import config
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown, SignInRejected, Writer
 from console.domain.values import masking
+from console.equivalents.command import Tls
 from console.equivalents.etcdctl import Etcdctl
 from console.models import Account, AuditRow, Cluster
 from console.monitoring.authors import record_author
@@ -156,7 +157,12 @@ def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") ->
 
 
 def etcdctl_for(cluster: Cluster) -> Etcdctl:
-    return Etcdctl(tuple(cluster.endpoint_list), cluster.user_name)
+    tls = Tls(
+        has_ca=bool(cluster.tls_ca),
+        has_certificate=bool(cluster.tls_certificate),
+        uses_root_files=cluster.is_from_init and not cluster.user_name,
+    )
+    return Etcdctl(tuple(cluster.endpoint_list), cluster.user_name, tls)
 
 
 def client_address(request: HttpRequest) -> str:

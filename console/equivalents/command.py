@@ -27,6 +27,27 @@ class Call:
     is_stream: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Tls:
+    """The certificate files that a command needs."""
+
+    has_ca: bool = False
+    has_certificate: bool = False
+    uses_root_files: bool = False
+    """Whether etcdctl signs in with the certificate that `keydeck init` has issued for root."""
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The names of the files, by the flag that both etcdctl and curl have for them."""
+        files = {"--cacert": "ca.crt"} if self.has_ca else {}
+        if self.has_certificate:
+            files |= {"--cert": "tls.crt", "--key": "tls.key"}
+        return files
+
+
+NO_TLS = Tls()
+
+
 class Command(str):
     """A displayed etcdctl command, with the equivalent calls of the JSON gateway if there are
     any."""
@@ -34,39 +55,66 @@ class Command(str):
     calls: tuple[Call, ...]
     endpoint: str
     user: str
+    tls: Tls
 
     def __new__(
-        cls, text: str, calls: Sequence[Call] = (), endpoint: str = "", user: str = ""
+        cls,
+        text: str,
+        calls: Sequence[Call] = (),
+        endpoint: str = "",
+        user: str = "",
+        tls: Tls = NO_TLS,
     ) -> Command:
         command = super().__new__(cls, text)
         command.calls = tuple(calls)
         command.endpoint = endpoint
         command.user = user
+        command.tls = tls
         return command
 
     @property
+    def _needs_token(self) -> bool:
+        # The JSON gateway doesn't let a client sign in with a certificate (spec/auth.md §6).
+        return bool(self.user) or self.tls.uses_root_files
+
+    def _token_comment(self) -> list[str]:
+        if not self._needs_token:
+            return []
+        user = f"the user {self.user!r}" if self.user else "your user"
+        return [f"# ETCD_TOKEN: the token from /v3/auth/authenticate for {user}"]
+
+    @property
     def curl(self) -> str:
-        lines = []
-        if self.user:
-            lines.append(
-                f"# ETCD_TOKEN: the token from /v3/auth/authenticate for the user {self.user}"
-            )
+        lines = self._token_comment()
         lines += [self._curl_call(call) for call in self.calls]
         return "\n".join(lines)
 
     def _curl_call(self, call: Call) -> str:
         body = json.dumps(_jsonable(call.body)).replace("'", "\\u0027")
-        token = ' -H "Authorization: $ETCD_TOKEN"' if self.user else ""
+        token = ' -H "Authorization: $ETCD_TOKEN"' if self._needs_token else ""
+        files = "".join(f" {flag} {name}" for flag, name in self.tls.files.items())
         return (
-            f"curl -sS{'N' if call.is_stream else ''}{token} "
+            f"curl -sS{'N' if call.is_stream else ''}{files}{token} "
             f"{shlex.quote(self.endpoint + call.path)} -d '{body}'"
         )
 
     @property
     def python(self) -> str:
-        token = ', "Authorization": os.environ["ETCD_TOKEN"]' if self.user else ""
+        token = ', "Authorization": os.environ["ETCD_TOKEN"]' if self._needs_token else ""
+        modules = "base64, json, os" if self._needs_token else "base64, json"
+        tls_lines = []
+        context = ""
+        if self.tls.files:
+            modules += ", ssl"
+            ca = 'cafile="ca.crt"' if self.tls.has_ca else ""
+            tls_lines = ["", f"tls = ssl.create_default_context({ca})"]
+            context = ", context=tls"
+        if self.tls.has_certificate:
+            tls_lines.append('tls.load_cert_chain("tls.crt", "tls.key")')
         lines = [
-            f"import base64, json, {'os, ' if self.user else ''}urllib.request",
+            *self._token_comment(),
+            f"import {modules}, urllib.request",
+            *tls_lines,
             "",
             "def b64(data):",
             "    return base64.b64encode(data).decode()",
@@ -75,7 +123,7 @@ class Command(str):
             f"    request = urllib.request.Request({json.dumps(self.endpoint)} + path,",
             "        json.dumps(body).encode(),",
             f'        {{"Content-Type": "application/json"{token}}})',
-            "    with urllib.request.urlopen(request) as answer:",
+            f"    with urllib.request.urlopen(request{context}) as answer:",
             "        for line in answer:",
             "            print(json.loads(line))",
             "",

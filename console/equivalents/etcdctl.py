@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from textwrap import indent
 
 from console.domain.byte_text import is_plain, show
 from console.equivalents.command import (
+    NO_TLS,
     Body,
     Call,
     Command,
+    Tls,
     range_call,
     watch_call,
 )
@@ -55,6 +57,7 @@ class Etcdctl:
 
     endpoints: tuple[str, ...]
     user: str = ""
+    tls: Tls = NO_TLS
 
     def line(self, name: str, *operands: str | bytes | int, **flags: Flag) -> Command:
         """Build the etcdctl subcommand `name`. For a read, the result also has the JSON gateway
@@ -82,8 +85,10 @@ class Etcdctl:
         return self._command([name, *words], Call(f"/v3/{path}", request))
 
     def _command_prefix(self) -> str:
-        """Return `etcdctl` with the flags for the endpoints and the user."""
+        """Return `etcdctl` with the flags for the endpoints, the certificates and the user."""
         start = ["etcdctl", f"--endpoints={shell_word(','.join(self.endpoints).encode())}"]
+        directory = "/etc/keydeck/root/" if self.tls.uses_root_files else ""
+        start += [f"{flag}={directory}{name}" for flag, name in self.tls.files.items()]
         if self.user:
             start.append(f"--user={shell_word(self.user.encode())}")
         return " ".join(start)
@@ -92,11 +97,12 @@ class Etcdctl:
         endpoint = next(iter(self.endpoints), "")
         if "://" not in endpoint:
             endpoint = f"http://{endpoint}"
-        return Command(" ".join([self._command_prefix(), *words]), calls, endpoint, self.user)
+        text = " ".join([self._command_prefix(), *words])
+        return Command(text, calls, endpoint, self.user, self.tls)
 
     def at(self, endpoint: str) -> Etcdctl:
         """Return a builder for commands to this endpoint only."""
-        return Etcdctl((endpoint,), self.user)
+        return replace(self, endpoints=(endpoint,))
 
     def get(self, key: bytes, revision: int = 0, *, consistency: str = "") -> Command:
         """Build a get command. `consistency` is "l", "s", or empty for etcdctl's default."""
