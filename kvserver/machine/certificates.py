@@ -37,7 +37,7 @@ def renew_certificates(machine: Machine) -> list[str]:
     for name, authority, common_name, names, group in wanted:
         directory = machine.etc / name
         if not is_current(read_files(directory), authority, names, machine.system.now()):
-            write_certificate(machine, directory, authority, common_name, names, group)
+            _write_certificate(machine, directory, authority, common_name, names, group)
             renewed.append(name)
     return renewed
 
@@ -48,13 +48,13 @@ def read_files(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() if path.exists() else b"" for path in paths}
 
 
-def write_certificate(
+def _write_certificate(
     machine: Machine,
     directory: Path,
     authority: KeyPair,
     common_name: str,
-    hosts: Sequence[str] = (),
-    group: str = "root",
+    hosts: Sequence[str],
+    group: str,
 ) -> None:
     """Issue a certificate into `directory`. Only root and `group` can read its private key.
 

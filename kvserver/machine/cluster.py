@@ -109,7 +109,12 @@ class Cluster:
 
     def enable_authentication(self) -> None:
         with self.client() as client:
-            add_user_with_role(client, "root", "root")
+            if "root" not in client.list_roles().roles:
+                client.add_role("root")
+            if "root" not in client.list_users().users:
+                client.add_user("root", None)
+            if "root" not in client.get_user("root").roles:
+                client.grant_role("root", "root")
             if not client.auth_status().enabled:
                 client.enable_auth()
 
@@ -120,17 +125,6 @@ class Cluster:
             for alarm in client.list_alarms().alarms:
                 if alarm.memberID not in members:
                     client.disarm_alarm(alarm.memberID, alarm.alarm)
-
-
-def add_user_with_role(client: Client, user: str, role: str, password: str | None = None) -> None:
-    """Create whichever of the user, the role and the grant is missing. Raises `CallFailed` if a
-    request fails."""
-    if role not in client.list_roles().roles:
-        client.add_role(role)
-    if user not in client.list_users().users:
-        client.add_user(user, password)
-    if role not in client.get_user(user).roles:
-        client.grant_role(user, role)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from kvserver.admin.health.doctor_checks import examine
 from kvserver.client import CallFailed, Client, Denied
 from kvserver.machine.addresses import client_urls
 from kvserver.tls.authority import new_authority
-from tests.machine.local_system import Killed, LocalSystem
+from tests.machine.local_system import KILLED, LocalSystem
 from tests.support.tiers import require_root
 
 pytestmark = pytest.mark.integration
@@ -85,14 +85,14 @@ def test_command_that_is_killed_after_any_change_continues(member, monkeypatch) 
 
         def killed(*arguments, **options) -> None:
             call(*arguments, **options)
-            raise Killed
+            raise SystemExit(KILLED)
 
         monkeypatch.setattr(Client, name, killed)
 
     for name in ("add_user", "add_role", "grant_role", "grant_permission"):
         kill_after(name)
-        with pytest.raises(Killed):
-            member.keydeck(f"{SHOP} --password")
+        code, _ = member.attempt(f"{SHOP} --password")
+        assert code == KILLED
     member.keydeck(f"{SHOP} --password")
     put_as(member, "shop")
 

@@ -11,10 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
-import requests
 
 from kvserver.backup import format, open_target, read_catalog
-from kvserver.client import Client, Denied
 from kvserver.client.tls import connect_tls, tls_context
 from kvserver.machine import backups
 from kvserver.machine.addresses import client_endpoint, client_urls
@@ -269,39 +267,3 @@ def test_damaged_snapshot_is_refused_and_one_without_users_is_secured(m1, tmp_pa
     assert value(m1) == "kept"
     with m1.client() as client:
         assert not client.get_user("backup").roles
-
-
-def test_certificate_gives_access_to_its_prefix_and_touches_no_other(m1, tmp_path) -> None:
-    m1.keydeck(f"init {m1.address}")
-    shop = tmp_path / "shop"
-    url = client_urls([m1.address])
-    m1.refuses(f"certificate shop -o {shop}", "there is no user shop")
-    m1.refuses(f"certificate root --prefix /a/ -o {shop}", "Keydeck itself uses")
-    m1.refuses(f"certificate shop --prefix '' -o {shop}", "--prefix is empty")
-    m1.keydeck(f"certificate shop --prefix /shop/ -o {shop}")
-    m1.refuses(f"certificate mail --prefix /mail/ -o {shop}", "a different certificate")
-    before = (shop / "tls.crt").read_bytes()
-    m1.keydeck(f"certificate shop -o {shop}")
-    assert (shop / "tls.crt").read_bytes() != before
-    files = {"ca_file": shop / "ca.crt", "cert_file": shop / "tls.crt"}
-    with Client(url, key_file=shop / "tls.key", **files) as client:
-        client.put("/shop/a", "1")
-        with pytest.raises(Denied):
-            client.get("/shopping")
-
-    patroni = tmp_path / "patroni"
-    m1.keydeck(f"certificate patroni --prefix /service/ --password -o {patroni}")
-    password = (patroni / "password").read_text()
-    shutil.rmtree(patroni)  # as on another member
-    m1.keydeck(f"certificate patroni -o {patroni}")
-    m1.refuses(f"certificate shop --password -o {tmp_path}/new", "signs in with a certificate")
-    response = requests.post(
-        f"{url}/v3/auth/authenticate",
-        json={"name": "patroni", "password": password},
-        verify=str(patroni / "ca.crt"),
-        cert=(str(patroni / "tls.crt"), str(patroni / "tls.key")),
-    )
-    assert response.json()["token"]
-    with m1.client() as client:
-        client.grant_role("patroni", "shop")
-    m1.refuses(f"certificate shop --prefix /more/ -o {shop}", "patroni has the role shop too")

@@ -209,8 +209,6 @@ class Year:
             f"| openssl x509 -checkend {300 * 86400}; done"
         )
         wait(lambda: self.m[3].succeeds(lasts), "the members present new certificates")
-        self.type(self.m[2], "keydeck certificate shop --prefix /shop/")
-        self.m[9].run("scp -r 10.0.0.2:shop .")
         self.check(self.m[1])
 
     def upgrade(self) -> None:
