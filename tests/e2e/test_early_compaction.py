@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -35,13 +36,14 @@ def test_quota_is_overwritten_ten_times_without_a_failed_write(tmp_path: Path) -
         for number in range(rounds):
             if number == rounds // 2:
                 cluster.lead(cluster.followers()[0])
+            ends_at = time.monotonic() + ROUND_SECONDS
             # About every page gets a long-lived key, so that compactions alone free little.
             puts = []
             for page in range(8):
                 puts += [Put(f"busy/{page}/{key}", bytes(500)) for key in range(8)]
                 puts.append(Put(f"kept/{(8 * number + page) % LONG_LIVED_KEYS}", bytes(50)))
             revision = client.txn([], puts).header.revision
-            threading.Event().wait(ROUND_SECONDS)  # limits the rate
+            threading.Event().wait(ends_at - time.monotonic())  # limits the rate
 
         assert len(cluster.wait_equal(revision)) == 1
         assert client.range("kept/", prefix=True, count_only=True).count == LONG_LIVED_KEYS

@@ -15,6 +15,8 @@ import pytest
 
 from console.main import MACHINE_COMMANDS
 from kvserver.backup import TargetError
+from kvserver.client import CallFailed
+from kvserver.errors import Code
 from kvserver.machine import backups, cluster, join, learner, services
 from kvserver.machine.certificates import read_files, renew_certificates
 from kvserver.machine.init import fitting_quota_bytes
@@ -295,6 +297,19 @@ def test_cluster_is_not_changed_without_a_fit_member(installed, monkeypatch) -> 
         observed(responding(1), silent(2), has_quorum=True).remove_member(1)
     observed(responding(1), alarms=("NOSPACE",))
     installed.refuses("alias etcd.example.com", "an alarm blocks all writes")
+
+
+def test_failures_of_programs_routes_and_requests_end_a_command(installed, monkeypatch) -> None:
+    with pytest.raises(CommandFailed, match="`false` failed"):
+        System().run("false")
+    with pytest.raises(CommandFailed, match="no route"):
+        System().address_towards("127.255.255.255")
+
+    def time_out(machine) -> None:
+        raise CallFailed(Code.DEADLINE_EXCEEDED, "", "m1", was_sent=True)
+
+    monkeypatch.setattr("kvserver.machine.main.refresh", time_out)
+    installed.refuses("refresh", "Check the cluster with `kvctl doctor`")
 
 
 def test_timer_does_nothing_during_another_command(installed: LocalSystem) -> None:
