@@ -49,7 +49,7 @@ FIRST_PAGES = (
     "/history?until=50",
     "/revision/2",
     "/watch",
-    "/watch?rev=2",
+    "/watch?prefix=/devices/",
 )
 """Where following the links begins. These addresses name large or old data."""
 HISTORY_PAGES = (

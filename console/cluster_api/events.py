@@ -79,16 +79,15 @@ class Scan:
             is_complete=replay.is_complete,
         )
 
-    def newest(self, shared_by: int = 1) -> History:
+    def newest(self) -> History:
         """Read the key range's past events and return the newest ones, up to the count and size
-        limits. The result also says how many older events were left out. `shared_by` is the
-        number of scans that divide the size limit among them."""
+        limits. The result also says how many older events were left out."""
         kept: deque[Event] = deque()
         kept_bytes = left_out = 0
         for event in self:
             kept.append(event)
             kept_bytes += event.size_bytes
-            while len(kept) > EVENTS_MAX or kept_bytes > BYTES_MAX // shared_by:
+            while len(kept) > EVENTS_MAX or kept_bytes > BYTES_MAX:
                 kept_bytes -= kept.popleft().size_bytes
                 left_out += 1
         return self.covered(tuple(kept), left_out)

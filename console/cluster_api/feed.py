@@ -102,13 +102,11 @@ class Feed:
         self,
         *,
         wants: Callable[[bytes], bool] = lambda key: True,
-        is_new: Callable[[bytes, int], bool] = lambda key, revision: True,
         kept_max: int,
     ) -> None:
-        """Create a feed that keeps an event if `wants(key)` and `is_new(key, revision)` are true.
-        At most `kept_max` events are buffered."""
+        """Create a feed that keeps an event if `wants(key)` is true. At most `kept_max` events
+        are buffered."""
         self.wants = wants
-        self.is_new = is_new
         self._lock = threading.Lock()
         self._kept: deque[tuple[Any, float]] = deque()
         self._kept_bytes = 0
@@ -158,10 +156,10 @@ class Feed:
     def note_events(self, part: Part, events: list[Any], next_revision: int) -> None:
         with self._lock:
             for event in events:
-                if not self.wants(event.kv.key):
-                    self.filtered_out += 1
-                elif self.is_new(event.kv.key, event.kv.mod_revision):
+                if self.wants(event.kv.key):
                     self._keep(event)
+                else:
+                    self.filtered_out += 1
             part.next_revision = next_revision
 
     def note_reached(self, part: Part, next_revision: int) -> None:

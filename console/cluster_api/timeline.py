@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from console.cluster_api import Compacted, Reader
 from console.cluster_api.events import BYTES_MAX
@@ -21,8 +22,7 @@ from kvserver.client.key_ranges import KeyRange
 
 KEYS_PER_READ = 50
 SEARCH_SECONDS = 2.0
-"""After this time, no further window is read. Time that the caller spends between two windows
-doesn't count."""
+"""After this time, a request stops searching and offers to continue."""
 
 
 def windows(
@@ -32,30 +32,30 @@ def windows(
     first: int,
     last: int,
     size: int,
-    shows: Callable[[bytes], bool],
+    shows: Callable[[Event], bool],
 ) -> Iterator[Window[TimelineEntry]]:
     """Yield the changes in windows, which are ranges of revisions, from `last` back to `first`.
 
-    The search ends early after SEARCH_SECONDS. It includes only the keys that `shows` accepts.
+    The search ends early after SEARCH_SECONDS. It includes only the events that `shows` accepts.
     `size` is the number of revisions in the first window: the `next_size` of an earlier search,
     or 0 for the default. Raises `ClusterError` if a read fails."""
     deadline = time.monotonic() + SEARCH_SECONDS
 
-    def replay(start: int, until: int) -> Iterator[Event]:
-        scan = reader.scan(keys, start=start, until=until).without_prev()
-        yield from scan
-        if not scan.covered().is_complete:
-            raise WindowTooLarge
-
     def collect(start: int, events: Iterator[Event]) -> tuple[int, list[TimelineEntry]]:
-        return _newest_entries(start, (event for event in events if shows(event.key)))
+        return _newest_entries(start, filter(shows, events))
 
+    replay = partial(_replay, reader, keys)
     for window in replay_backwards(replay, collect, first=first, last=last, size=size):
-        seconds_left = deadline - time.monotonic()
         yield window
-        if seconds_left < 0:
+        if time.monotonic() > deadline:
             return
-        deadline = time.monotonic() + seconds_left
+
+
+def _replay(reader: Reader, keys: KeyRange, start: int, until: int) -> Iterator[Event]:
+    scan = reader.scan(keys, start=start, until=until).without_prev()
+    yield from scan
+    if not scan.covered().is_complete:
+        raise WindowTooLarge
 
 
 def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[TimelineEntry]]:

@@ -2,48 +2,80 @@
 
 - `hide`, `hide_prefix`: a key or a prefix to leave out. Both can be repeated.
 - `text`: show only the keys that contain this text.
-- `fold=off`: don't fold, that is, don't combine repeated changes into one row."""
+- `author`: show only the changes by this author.
+- `hide_field`: leave out the changes that touch no other fields than these. It can be repeated."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from django.http import QueryDict
 
 from console.domain.byte_text import show
+from console.domain.history.changes import changed_fields, is_unchanged, lines_of
+from console.domain.history.timeline import TimelineEntry
 from console.web.key_urls import Pairs, bytes_of, pairs_url
 
-UNFOLDED = ("fold", "off")
+LABELS = {
+    "prefix": "Prefix",
+    "key": "Key",
+    "text": "Key contains",
+    "author": "Author",
+    "since": "From",
+    "until": "To",
+    "show": "Only",
+    "hide": "Hidden key",
+    "hide_prefix": "Hidden folder",
+    "hide_field": "Hidden field",
+}
+"""How the list of active filters names each URL parameter."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeFilter:
     hidden_keys: tuple[bytes, ...] = ()
     hidden_prefixes: tuple[bytes, ...] = ()
-    folds: bool = True
+    hidden_fields: tuple[str, ...] = ()
     text: bytes = b""
+    author: str = ""
 
     @classmethod
     def of(cls, query: QueryDict) -> ChangeFilter:
         """Read the filter from URL parameters. Raises InvalidInput if a key or the text is
         malformed."""
 
-        def keys(name: str) -> tuple[bytes, ...]:
-            return tuple(bytes_of(text) for text in dict.fromkeys(query.getlist(name)) if text)
+        def texts(name: str) -> tuple[str, ...]:
+            return tuple(text for text in dict.fromkeys(query.getlist(name)) if text)
 
-        text = bytes_of(query.get("text", ""))
-        return cls(keys("hide"), keys("hide_prefix"), query.get("fold") != "off", text)
+        return cls(
+            hidden_keys=tuple(map(bytes_of, texts("hide"))),
+            hidden_prefixes=tuple(map(bytes_of, texts("hide_prefix"))),
+            hidden_fields=texts("hide_field"),
+            text=bytes_of(query.get("text", "")),
+            author=query.get("author", "").strip(),
+        )
 
     def shows(self, key: bytes) -> bool:
         """Whether the key isn't hidden and contains `text`, ignoring case."""
         is_hidden = key in self.hidden_keys or key.startswith(self.hidden_prefixes)
         return not is_hidden and _case_folded(self.text) in _case_folded(key)
 
+    def changes_only_hidden_fields(self, entry: TimelineEntry) -> bool:
+        """Whether fields are hidden and the entry changes nothing else, in a single key. The masked
+        values are compared, so the filter can't be used to guess the content of a secret."""
+        if not self.hidden_fields or not entry.is_one_key:
+            return False
+        [event] = entry.sample
+        fields = set(changed_fields(lines_of(event)))
+        return fields.issubset(self.hidden_fields) if fields else is_unchanged(event)
+
     @property
     def hidden_pairs(self) -> Pairs:
-        keys = [("hide", show(key)) for key in self.hidden_keys]
-        return keys + [("hide_prefix", show(prefix)) for prefix in self.hidden_prefixes]
+        return [
+            *(("hide", show(key)) for key in self.hidden_keys),
+            *(("hide_prefix", show(prefix)) for prefix in self.hidden_prefixes),
+            *(("hide_field", name) for name in self.hidden_fields),
+        ]
 
     @property
     def pairs(self) -> Pairs:
@@ -51,24 +83,24 @@ class ChangeFilter:
         pairs = self.hidden_pairs
         if self.text:
             pairs.append(("text", show(self.text)))
-        if not self.folds:
-            pairs.append(UNFOLDED)
+        if self.author:
+            pairs.append(("author", self.author))
         return pairs
 
-    def context(self, path: str, address: Pairs) -> dict[str, Any]:
-        """Return the context of history/_filter.html. `path` and `address` are the path and all URL
-        parameters of the current page."""
 
-        def without(removed: tuple[str, str]) -> str:
-            return pairs_url(path, [pair for pair in address if pair != removed])
+def active_filters(path: str, address: Pairs, filters: Pairs) -> list[tuple[str, str, str]]:
+    """Return the label and text of each of `filters`, and the URL of the page without it. `path`
+    and `address` are the page's path and URL parameters."""
+    return [
+        (LABELS[name], text, pairs_url(path, [pair for pair in address if pair != (name, text)]))
+        for name, text in dict.fromkeys(filters)
+        if name in LABELS
+    ]
 
-        return {
-            "change_filter": self,
-            "address": address,
-            # (parameter name, hidden key or prefix, URL that shows it again)
-            "hidden_names": [(*pair, without(pair)) for pair in self.hidden_pairs],
-            "fold_url": pairs_url(path, [*address, UNFOLDED]) if self.folds else without(UNFOLDED),
-        }
+
+def filter_url(path: str, address: Pairs) -> str:
+    """Return a page's URL, ending with `?` or `&`, so that a template can append a filter."""
+    return pairs_url(path, address) + ("&" if address else "?")
 
 
 def _case_folded(data: bytes) -> bytes:

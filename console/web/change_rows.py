@@ -1,50 +1,107 @@
-"""A row of History or Watch, as history/_row.html shows it."""
+"""The rows of History and Watch, as history/_row.html shows them. A row is one revision."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
+from console.cluster_api import Reader, timeline
 from console.domain.byte_text import show
-from console.domain.history.folding import Fold
+from console.domain.history.changes import Line, changed_fields, is_unchanged, lines_of
 from console.domain.history.timeline import TimelineEntry
-from console.domain.values.diff import Diff
-from console.monitoring.authors import Change
+from console.domain.records import Event
+from console.models import Cluster
+from console.monitoring.authors import Change, changes_of
+from console.web.change_filter import ChangeFilter
+from console.web.key_urls import page_url
+from kvserver.client.key_ranges import after
 
 KEY_BYTES_MAX = 2 * 1024
+KEYS_SHOWN = 5
+PAGE_ROWS_MAX = 40
+PAGE_ROWS_MIN = 10
+PAGE_BYTES_MAX = 1024 * 1024
+"""Large values and transactions are slow to compare. A page that has PAGE_ROWS_MIN rows therefore
+ends at this size."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Row:
-    """One or more related changes (`fold`) that are shown as one row.
+    """What one revision did (`entry`), and its time and author (`change`). `restore_url` opens the
+    preview that undoes it."""
 
-    `change` has the time and author of the newest change. On the History page, `restore_url` opens
-    the preview that undoes that change. On the Watch page, `diff` is its raw diff."""
-
-    fold: Fold
+    entry: TimelineEntry
     change: Change
-    restore_url: str = ""
-    diff: Diff | None = None
+    restore_url: str
+
+    @cached_property
+    def shown(self) -> list[tuple[Event, list[Line]]]:
+        """The first events that changed something, each with its description. If the revision only
+        wrote the same values again, those events are shown instead."""
+        changed = [event for event in self.entry.sample if not is_unchanged(event)]
+        events = changed or self.entry.sample
+        return [(event, lines_of(event)) for event in events[:KEYS_SHOWN]]
 
     @property
-    def entry(self) -> TimelineEntry:
-        return self.fold.entry
+    def more_keys(self) -> int:
+        return self.entry.count - len(self.shown)
 
     @property
-    def is_one_key(self) -> bool:
-        return self.fold.key_count == 1
+    def unchanged_keys(self) -> int:
+        return sum(1 for event in self.entry.sample if is_unchanged(event))
 
     @property
-    def shows_one_revision(self) -> bool:
-        """Whether all lines of the row come from its newest revision. Only then does undoing that
-        revision undo everything that the row shows."""
-        return all(line.revision == self.entry.revision for line in self.fold.lines)
+    def fields(self) -> list[str]:
+        return changed_fields([line for _, lines in self.shown for line in lines])
 
     @property
     def is_long(self) -> bool:
-        """Whether the key is too long to be repeated in the row's links and labels."""
-        return len(self.entry.first) > KEY_BYTES_MAX
+        """Whether a key is too long to be repeated in the row's links."""
+        return max(len(self.entry.first), len(self.entry.last)) > KEY_BYTES_MAX
 
-    @property
-    def name(self) -> str:
-        key = self.entry.first
-        return f"{show(key[:KEY_BYTES_MAX])}…" if self.is_long else show(key)
+
+def rows_of(cluster: Cluster, entries: Sequence[TimelineEntry], **options: object) -> list[Row]:
+    """Return a row for each entry. `options` become query parameters of its `restore_url`."""
+    changes = changes_of(cluster, (entry.sample[0] for entry in entries))
+    rows = []
+    for entry in entries:
+        keys = {"start": show(entry.first), "end": show(after(entry.last))}
+        url = page_url(cluster, "restore_previous", revision=entry.revision, **keys, **options)
+        rows.append(Row(entry, changes[entry.revision], url))
+    return rows
+
+
+def by_author(cluster: Cluster, entries: list[TimelineEntry], author: str) -> list[TimelineEntry]:
+    """Return the entries that `author` wrote, ignoring case, or all entries if it is empty."""
+    if not author:
+        return entries
+    changes = changes_of(cluster, (entry.sample[0] for entry in entries))
+    wanted = author.casefold()
+    return [entry for entry in entries if changes[entry.revision].author.casefold() == wanted]
+
+
+def read_page(
+    reader: Reader, batches: Iterable[list[TimelineEntry]], change_filter: ChangeFilter
+) -> tuple[list[Row], int]:
+    """Return one page of the entries that match the filter's author and fields, and the revision
+    at which the next page begins. That revision is 0 if all `batches` were used."""
+    cluster = reader.cluster
+    deadline = time.monotonic() + timeline.SEARCH_SECONDS
+    page: list[TimelineEntry] = []
+    for batch in batches:
+        entries = by_author(cluster, batch, change_filter.author)
+        for entry in timeline.with_previous(reader, entries):
+            if _is_full(page):
+                return rows_of(cluster, page), entry.revision
+            if not change_filter.changes_only_hidden_fields(entry):
+                page.append(entry)
+            elif time.monotonic() > deadline:
+                return rows_of(cluster, page), entry.revision - 1
+    return rows_of(cluster, page), 0
+
+
+def _is_full(page: list[TimelineEntry]) -> bool:
+    is_large = sum(entry.size_bytes for entry in page) > PAGE_BYTES_MAX
+    return len(page) >= (PAGE_ROWS_MIN if is_large else PAGE_ROWS_MAX)

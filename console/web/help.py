@@ -16,19 +16,20 @@ AREAS: dict[str, tuple[str, ...]] = {
     "history": (
         "Every write gets a revision number. You can view, compare and restore old versions until "
         "they are compacted.",
-        "A row is one request, or the repeated changes of a key or folder. It lists every field "
-        "that changed, rare ones first. Restore previous undoes one request after a preview, and "
-        "leaves keys alone that have changed again.",
+        "A row is one revision. Restore previous undoes it after a preview, and leaves keys alone "
+        "that have changed again. To find a rare change of a busy key, show only that key and "
+        "hide the fields that change all the time.",
         "Every revision field also takes a time, such as yesterday 18:20 or 10 min ago. Keydeck "
         "records the time of each revision. For etcd, the console notes the revision about every "
         "ten seconds while it runs, and says if it can't tell the exact one.",
     ),
     "watch": (
-        "Changes as they happen, newest first, in the ranges listed at the top. A row's Diff "
-        "compares the old and the new value.",
+        "Changes as they happen, newest first, in the ranges listed at the top. Click a row to "
+        "compare the old and the new value.",
         "After a lost connection, the watch continues where it stopped. If the cluster has "
         "compacted the changes in between, a row says so. If changes arrive too fast to display, "
-        "they are counted and included in the export.",
+        "a notice above the list links to them. The export includes them, and isn't filtered by "
+        "author or field.",
     ),
     "locks": (
         "Each client that joins a lock or election through an etcd client library creates "

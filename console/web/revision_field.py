@@ -25,7 +25,7 @@ from console.web.errors import plain
 from console.web.key_urls import InvalidInput
 from kvserver.platform.times import BadTime, parse_time
 
-PARAMETERS = dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev")
+PARAMETERS = dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys"), "rev")
 """The query parameter for a revision, by route."""
 
 
@@ -50,10 +50,7 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
     messages.add_message(
         request, messages.INFO if found.is_exact else messages.WARNING, found.description
     )
-    revision = found.revision
-    if route == "watch":  # a watch starts with the first change after that time
-        revision += 1
-    query[name] = str(revision)
+    query[name] = str(found.revision)
     return redirect(f"{request.path}?{query.urlencode(safe='/:')}")
 
 

@@ -1,6 +1,6 @@
 // The WebSocket of the watch page. The browser sends its position when it connects, so that a
-// reconnect misses no events and adding a range doesn't clear the list. It acknowledges each frame,
-// so that the server never sends more than it can display.
+// reconnect misses no events. It acknowledges each frame, so that the server never sends more than
+// it can display.
 "use strict";
 
 (() => {
@@ -21,7 +21,6 @@
   };
   let isFull = false;
   let socket = null;
-  let lastPosition = null;
 
   htmx.config.wsReconnectDelay = (attempts) =>
     Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
@@ -42,33 +41,6 @@
     first.querySelector(".live-text").textContent = label;
   }
 
-  // The server sends a row again when it has folded more changes into it. The new row replaces the
-  // earlier one, unless that is open. While the user points at the list, the row keeps its place,
-  // so that a click doesn't hit another key.
-  function replaceRows() {
-    const keepsPlaces = rows().matches(":hover");
-    const newest = new Map();
-    for (const row of all("#watch-rows > [data-fold]")) {
-      const newer = newest.get(row.dataset.fold);
-      if (!newer) {
-        newest.set(row.dataset.fold, row);
-      } else if (!row.matches(":has([open]), :focus-within")) {
-        if (keepsPlaces) row.replaceWith(newer);
-        else row.remove();
-      }
-    }
-  }
-
-  // The list outlasts a change of the filters, so the rows of hidden keys are removed here.
-  document.addEventListener("htmx:afterSwap", () => {
-    const values = (name) => all(`#hide [name=${name}]`).map((input) => input.value);
-    const [keys, prefixes] = [values("hide"), values("hide_prefix")];
-    for (const row of all("#watch-rows > [data-key]")) {
-      const key = row.dataset.key;
-      if (keys.includes(key) || prefixes.some((prefix) => key.startsWith(prefix))) row.remove();
-    }
-  });
-
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
@@ -76,9 +48,7 @@
     all("[data-without-script]").forEach((element) => {
       element.hidden = true;
     });
-    socket.send(
-      JSON.stringify({ page: counts().dataset.position, had: lastPosition, pause: isPaused() }),
-    );
+    socket.send(JSON.stringify({ page: counts().dataset.position, pause: isPaused() }));
   });
   document.addEventListener("htmx:wsClose", (event) => {
     if (!isWatchEvent(event) || !event.target.isConnected) return;
@@ -93,29 +63,15 @@
       setTimeout(event.detail.socketWrapper.reconnect, RETRY_FULL_MS);
       return;
     }
-    const from = JSON.parse(lastPosition || counts().dataset.position).at.map(([, , revision]) =>
-      BigInt(revision),
-    );
+    const from = JSON.parse(counts().dataset.position).at.map(([, , revision]) => BigInt(revision));
     showStatus("poll", `resuming from ${from.reduce((a, b) => (a < b ? a : b))}`);
     if (!RETRIED.includes(code)) setTimeout(event.detail.socketWrapper.reconnect, RETRY_MS);
   });
   document.addEventListener("htmx:wsAfterMessage", (event) => {
     if (!isWatchEvent(event)) return;
     isFull = false;
-    lastPosition = counts().dataset.position;
-    replaceRows();
-    // A full list keeps the note that says how many events didn't fit.
-    const kept = rows().children[ROWS_MAX]?.matches(".note") ? ROWS_MAX + 1 : ROWS_MAX;
-    while (rows().children.length > kept) rows().lastElementChild.remove();
+    while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');
-  });
-
-  // Show the error for an invalid new range above the list, and keep the list.
-  document.addEventListener("htmx:beforeSwap", (event) => {
-    const detail = event.detail;
-    if (detail.xhr.status !== 400 || !detail.requestConfig.elt.closest("#watch-head")) return;
-    detail.target = document.getElementById("watch-head");
-    detail.selectOverride = "#watch-head";
   });
 
   document.addEventListener("click", (event) => {
@@ -123,7 +79,7 @@
     const pause = target && target.closest("[data-watch-pause]");
     if (target && target.closest("[data-watch-clear]")) {
       rows().replaceChildren();
-      socket?.send('{"clear": 1}');
+      document.getElementById("watch-dropped").replaceChildren();
     }
     if (!pause) return;
     const paused = !isPaused();
@@ -135,8 +91,11 @@
   // For screen readers, announce the number of new events instead of every row.
   let announced = 0n;
   setInterval(() => {
-    if (!lastPosition) return;
-    const seen = JSON.parse(lastPosition).counted.reduce((sum, count) => sum + BigInt(count), 0n);
+    if (!counts()) return;
+    const seen = JSON.parse(counts().dataset.position).counted.reduce(
+      (sum, count) => sum + BigInt(count),
+      0n,
+    );
     const status = document.getElementById("watch-status");
     if (status && seen > announced) status.textContent = `New events: ${seen - announced}`;
     announced = seen;

@@ -70,7 +70,7 @@ def test_changes_in_a_range_are_the_same(as_editor, server, store, prefix) -> No
 
     lines = kvctl(server, "history", "--prefix", show(prefix), "--limit=7").out.splitlines()
     printed = list(dict.fromkeys(int(line.split()[0]) for line in lines))
-    page = as_editor.get("/c/one/history", {"prefix": show(prefix), "fold": "off"})
+    page = as_editor.get("/c/one/history", {"prefix": show(prefix)})
     assert printed == revisions(page.text) == written[::-1]
 
     diff = kvctl(server, "diff", show(prefix), f"--from-rev={first}").out
@@ -91,7 +91,7 @@ def test_changes_in_a_range_are_the_same(as_editor, server, store, prefix) -> No
 def test_masked_summary_is_the_same(as_viewer, server, store, prefix, before, after) -> None:
     first = store.put(prefix, before)
     store.put(prefix, after)
-    page = as_viewer.get("/c/one/history", {"prefix": show(prefix), "fold": "off"})
+    page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
     summary = texts(page, ".what-changed")[0]
     history = kvctl(server, "history", show(prefix)).out
     diff = kvctl(server, "diff", show(prefix), f"--from-rev={first}").out

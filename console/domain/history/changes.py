@@ -3,7 +3,6 @@ diff."""
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, replace
 
 from console.domain.records import Event
@@ -18,7 +17,6 @@ COMPARED_BYTES_MAX = 256 * 1024
 DIFFERENCES_MAX = 100
 KEPT_CHARACTERS_MAX = 200
 """Lists show only the beginning of a changed field, so the rest isn't kept in memory."""
-LIST_INDEX = re.compile(r"\[\d+\]")
 HAD_LEASE = "Had a lease, which may have expired"
 """The remark for a deleted key that had a lease. It is vague because the event doesn't say whether
 the lease ended or a client deleted the key."""
@@ -30,86 +28,57 @@ class Line:
 
     - `difference`: a changed field or word;
     - `remark`: a note such as "Same value";
-    - `preview`: a summary of the whole value.
+    - `preview`: a summary of the whole value."""
 
-    Repeated changes to the same field or word share one line. `times` counts them, and `first_old`
-    is the text before the oldest change."""
-
-    key: bytes
-    revision: int
     difference: Difference | None = None
     remark: str = ""
     preview: Summary | None = None
-    times: int = 1
-    first_old: str = ""
-
-    @property
-    def place(self) -> tuple[object, ...]:
-        """A value that identifies the changed field or word, so that repeated changes can be
-        grouped.
-
-        For an added or removed word or list item, it includes the text, because different words or
-        items can have the same position."""
-        difference = self.difference
-        if difference is None:
-            return self.key, self.remark
-        if _is_named(difference) or (difference.old and difference.new):
-            return self.key, difference.path, difference.position
-        return self.key, difference.path, difference.position, difference.old, difference.new
-
-    def continues(self, older: Line) -> bool:
-        """Whether this line and an `older` line with the same `place` changed the same field or
-        word.
-
-        For words and list items, the same position doesn't prove that, because they can move. So
-        their texts must also connect: "b to c" continues "a to b", but "x to c" doesn't."""
-        difference = older.difference
-        if difference is None or _is_named(difference):
-            return True
-        is_replacement = difference.old and difference.new
-        return not is_replacement or difference.new == self.first_old
-
-
-def _is_named(difference: Difference) -> bool:
-    """Whether the changed field is identified by names only, not by a list index or a word's
-    position."""
-    is_word = bool(difference.position or difference.trail) or not difference.path
-    return not is_word and not LIST_INDEX.search(difference.path)
 
 
 def lines_of(event: Event) -> list[Line]:
-    """Describe an event, with secrets masked. There is at least one line."""
-    line = Line(event.key, event.revision)
+    """Describe an event, with secrets masked."""
     if event.now is None:
-        if event.prev and event.prev.lease:
-            return [replace(line, remark=HAD_LEASE)]
-        return [line]
+        return [Line(remark=HAD_LEASE)] if event.prev and event.prev.lease else []
     value = event.now.value
     if not value:
-        return [replace(line, remark="Empty value")]
+        return [Line(remark="Empty value")]
     before = event.prev.value if event.prev else None
     if before == value:
-        return [replace(line, remark="Same value")]
+        return [Line(remark="Same value")]
     if event.kind == "put" and max(len(value), len(before or b"")) > COMPARED_BYTES_MAX:
-        return [replace(line, remark="Too large to compare here")]
+        return [Line(remark="Too large to compare here")]
     if before:
         summary = summarize(before, value, masked_pair)
         if summary.is_formatting:
-            return [replace(line, remark="Only the formatting changed")]
+            return [Line(remark="Only the formatting changed")]
         if summary.differences:
-            return _difference_lines(line, summary.differences)
-    return [replace(line, preview=summary_of(value))]
+            return _difference_lines(summary.differences)
+    return [Line(preview=summary_of(value))]
 
 
-def _difference_lines(line: Line, differences: tuple[Difference, ...]) -> list[Line]:
+def _difference_lines(differences: tuple[Difference, ...]) -> list[Line]:
     lines = []
     for difference in differences[:DIFFERENCES_MAX]:
         old = difference.old[:KEPT_CHARACTERS_MAX]
         new = difference.new[:KEPT_CHARACTERS_MAX]
-        lines.append(replace(line, difference=replace(difference, old=old, new=new), first_old=old))
+        lines.append(Line(replace(difference, old=old, new=new)))
     if more := len(differences) - len(lines):
-        lines.append(replace(line, remark=f"{more} more in revision {line.revision}"))
+        lines.append(Line(remark=f"and {more} more"))
     return lines
+
+
+def changed_fields(lines: list[Line]) -> list[str]:
+    """Return the names of the changed fields. The result is empty if any part of the change has no
+    field name, as in plain text."""
+    paths = {line.difference.path if line.difference else "" for line in lines}
+    return [] if "" in paths else sorted(paths)
+
+
+def is_unchanged(event: Event) -> bool:
+    """Whether the event is known to have written the same value and lease again."""
+    if event.now is None or event.prev is None:
+        return False
+    return event.now.value == event.prev.value and event.now.lease == event.prev.lease
 
 
 def describe(event: Event, bytes_max: int) -> Diff | None:

@@ -1,11 +1,11 @@
 """Tracks up to which revision the watch page has shown the events of each watched key range.
 
-This lets the user add or remove ranges, or reconnect, without missing or repeating events."""
+This lets the browser reconnect without missing or repeating events."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from console.domain.records import INT64_MAX
@@ -61,31 +61,6 @@ def overlap(first: KeyRange, second: KeyRange) -> bool:
     is_first_before = first.has_end and first.end <= second.start
     is_second_before = second.has_end and second.end <= first.start
     return not (is_first_before or is_second_before)
-
-
-def starts(
-    ranges: Sequence[KeyRange], seen: Iterable[Cursor], fresh: Iterable[Cursor]
-) -> list[Cursor]:
-    """Return the revision at which to start watching each of the `ranges`.
-
-    `seen` has the browser's progress in the ranges that it has watched so far. `fresh` has the
-    start revisions for ranges that are new. Each range starts at the lowest revision among the
-    cursors that overlap it: those in `seen` if there are any, otherwise those in `fresh`. A range
-    that no cursor overlaps is left out."""
-    seen = tuple(seen)
-    fresh = tuple(fresh)
-    cursors = []
-    for keys in ranges:
-        seen_revisions = [cursor.revision for cursor in seen if overlap(cursor.keys, keys)]
-        fresh_revisions = [cursor.revision for cursor in fresh if overlap(cursor.keys, keys)]
-        revision = min(seen_revisions or fresh_revisions, default=0)
-        if revision:
-            cursors.append(Cursor(keys, revision))
-    return cursors
-
-
-def was_seen(key: bytes, revision: int, seen: Iterable[Cursor]) -> bool:
-    return any(revision < cursor.revision and key in cursor.keys for cursor in seen)
 
 
 def pack(position: Position) -> str:

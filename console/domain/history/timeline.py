@@ -11,7 +11,8 @@ from itertools import groupby
 from console.domain.records import Event
 from console.domain.transfer.prefixes import common_folder
 
-SAMPLE_EVENTS = 3
+SAMPLE_EVENTS = 128
+"""Enough for all puts of a transaction, with the default of `--max-txn-ops`."""
 DELETIONS_MAX = 500
 EVENT_BYTES = 200
 """The estimated memory use of an event, not counting its values."""
@@ -46,10 +47,6 @@ class TimelineEntry:
     @property
     def count(self) -> int:
         return self.kinds.total()
-
-    @property
-    def more(self) -> int:
-        return self.count - len(self.sample)
 
     @property
     def folder(self) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from console.domain.history.changes import Line, lines_of
+from console.domain.history.changes import Line, changed_fields, lines_of
 from console.domain.records import Event, Key
 
 BAR_WIDTH = 1000
@@ -42,6 +42,10 @@ class Version:
     older: int
     """The revision of the previous version; 0 if it is unknown."""
     lines: list[Line]
+
+    @property
+    def fields(self) -> list[str]:
+        return changed_fields(self.lines)
 
 
 def versions(page: KeyVersions, current: Key | None, compacted: int) -> list[Version]:

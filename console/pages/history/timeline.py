@@ -1,40 +1,29 @@
-"""Builds the History page's list of changes in a key range, filtered by author, time and key.
-
-An entry (`TimelineEntry`) holds the changes of one revision. Entries that change the same key or
-folder repeatedly are combined into one row, which is called folding (`Fold`)."""
+"""Builds the History page's list of changes in a key range, filtered by author, time and key."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from django.utils.timezone import now
 
 from console.audit_log import etcdctl_for
-from console.cluster_api.timeline import windows, with_previous
-from console.domain.byte_text import show
-from console.domain.history.folding import Fold, Timeline
+from console.cluster_api.timeline import windows
 from console.domain.history.timeline import TimelineEntry
 from console.domain.history.versions import window
-from console.models import Cluster
-from console.monitoring.authors import changes_of
+from console.domain.records import Event
 from console.monitoring.time_lookup import revision_bounds
 from console.pages.history.older import older_search, query_pairs, wants_older_history
 from console.web.access import ConsoleRequest
-from console.web.change_filter import ChangeFilter
-from console.web.change_rows import Row
-from console.web.key_urls import InvalidInput, number_of, page_url, pairs_url, query_url
+from console.web.change_filter import ChangeFilter, active_filters, filter_url
+from console.web.change_rows import read_page
+from console.web.key_urls import InvalidInput, number_of, pairs_url
 from console.web.revision_field import time_of
 from kvserver.admin.history.replay_limit import REVISION_LIMITS
-from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.key_ranges import KeyRange
 
-ROWS_MAX = 40
-FOLDED_ROWS_MAX = 200
-"""The row limit if repeated changes of a key share a row. It is higher than `ROWS_MAX`, because
-keys that change all the time (heartbeats) would otherwise fill the page and hide rare changes."""
 FIRST_WRITE_REVISION = 2
-FILTERS = ("text", "author", "since", "until", "hide", "hide_prefix")
 PERIODS = (
     ("", "All"),
     ("1 hour ago", "1 hour"),
@@ -43,53 +32,25 @@ PERIODS = (
 )
 
 
-def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
-    """Return a table row without a diff for each entry.
-
-    `options` become query parameters of each row's `restore_url`."""
-    return _rows(cluster, [Fold(entry, {}, entry.revision) for entry in entries], **options)
-
-
-def _rows(cluster: Cluster, folds: list[Fold], **options: object) -> list[Row]:
-    changes = changes_of(cluster, (fold.entry.sample[0] for fold in folds))
-    path = page_url(cluster, "restore_previous")
-    rows = []
-    for fold in folds:
-        entry = fold.entry
-        keys = {"start": show(entry.first), "end": show(after(entry.last))}
-        restore_url = query_url(path, revision=entry.revision, **keys, **options)
-        rows.append(Row(fold, changes[entry.revision], restore_url))
-    return rows
-
-
 def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
     """Return the template context with the rows up to revision `position` (0: the newest)."""
     change_filter = ChangeFilter.of(request.GET)
     search = Search(request, keys, position)
-    author = request.GET.get("author", "").strip().casefold()
-    rows_max = FOLDED_ROWS_MAX if change_filter.folds else ROWS_MAX
-    folded = Timeline(rows_max, folds=change_filter.folds, folds_folders=True)
-    authors: set[str] = set()
-    for entries in search.batches(change_filter.shows):
-        if author:
-            changes = changes_of(request.cluster, (entry.sample[0] for entry in entries))
-            authors.update(change.author for change in changes.values())
-            entries = [
-                entry for entry in entries if changes[entry.revision].author.casefold() == author
-            ]
-        if next_page_revision := folded.extend(with_previous(request.reader, entries)):
-            search.unread = next_page_revision
-            break
-    rows = _rows(request.cluster, sorted(folded.rows, key=lambda row: row.has_only_heartbeats))
-    authors.update(row.change.author for row in rows)
+    batches = search.batches(lambda event: change_filter.shows(event.key))
+    rows, next_page_revision = read_page(request.reader, batches, change_filter)
+    if next_page_revision:
+        search.unread = next_page_revision
+    authors = {row.change.author for row in rows}
+    address = query_pairs(request, "show", "at", "older")
     params_without_period = query_pairs(request, "since", "until", "at", "older")
     return {
         **search.context(has_found=bool(rows)),
-        **change_filter.context(request.path, query_pairs(request)),
+        "change_filter": change_filter,
+        "active_filters": active_filters(request.path, address, address),
+        "filter_url": filter_url(request.path, address),
         "rows": rows,
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
-        "is_filtered": any(request.GET.get(name) for name in FILTERS),
         "periods": [
             (label, pairs_url(request.path, [*params_without_period, ("since", text)]), text)
             for text, label in PERIODS
@@ -123,8 +84,8 @@ class Search:
         self.unread = self._last
         """The revision at which the next page begins."""
 
-    def batches(self, shows: Callable[[bytes], bool] = bool) -> Iterator[list[TimelineEntry]]:
-        """Yield the entries for the keys that `shows` accepts, newest first."""
+    def batches(self, shows: Callable[[Event], bool] = bool) -> Iterator[list[TimelineEntry]]:
+        """Yield the entries for the events that `shows` accepts, newest first."""
         first = (
             self._first
             if wants_older_history(self._request)

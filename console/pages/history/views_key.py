@@ -16,8 +16,9 @@ from console.monitoring.authors import changes_of
 from console.pages.history.older import older_search, replay_from, wants_older_history
 from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
+from console.web.change_filter import filter_url
 from console.web.errors import attempt
-from console.web.key_urls import key_of, key_url, number_of
+from console.web.key_urls import key_of, key_url, number_of, page_url
 from kvserver.client.key_ranges import one_key
 
 SEARCH_REVISIONS_MIN = 50_000
@@ -58,6 +59,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
         "newest": newest,
         "position": position,
         "rows": versions(page, current, compacted),
+        "filter_url": filter_url(page_url(request.cluster, "history"), [("key", show(name))]),
         "next_revision": page.next_revision,
         "changes": changes_of(request.cluster, page.events),
         "window": window(compacted, newest, ()),

@@ -14,7 +14,7 @@ from django.shortcuts import render
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied
 from console.domain.byte_text import show
-from console.domain.history.changes import describe
+from console.domain.history.changes import describe, is_unchanged
 from console.domain.history.timeline import TimelineEntry, entries_of
 from console.domain.history.versions import window
 from console.domain.paging import EVERYTHING
@@ -24,12 +24,13 @@ from console.domain.values.diff import Diff
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.history.older import older_search, replay_from
-from console.pages.history.timeline import BadFilter, Search, rows_of, timeline
+from console.pages.history.timeline import BadFilter, Search, timeline
 from console.web.access import ConsoleRequest, allow
+from console.web.change_rows import rows_of
 from console.web.errors import attempt, cluster_error, plain
 from console.web.key_urls import InvalidInput, bytes_of, number_of
 from console.web.layout import page_context
-from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.key_ranges import KeyRange, one_key, prefix_range
 
 DELETED_KEYS_MAX = 500
 KEYS_PER_READ = 50
@@ -49,11 +50,12 @@ def history(request: ConsoleRequest) -> HttpResponse:
     }
     try:
         prefix = bytes_of(page["prefix_text"])
+        key = bytes_of(request.GET.get("key", ""))
         position = number_of(request.GET.get("at", ""))
     except InvalidInput as error:
         return render(request, "history/range.html", {**page, "bad_prefix": error}, status=400)
-    keys = prefix_range(prefix)
-    page |= {"prefix": prefix, "range": keys}
+    keys = one_key(key) if key else prefix_range(prefix)
+    page |= {"prefix": prefix, "only_key": key, "range": keys}
     if request.htmx.target == "last-deletions":
         return _last_deletions(request, keys)
     read = _deleted_keys_context if shows == "deleted" else timeline
@@ -66,7 +68,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
     except Denied as error:
         return render(request, "history/range.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
-        operation = f"Reading the history of the keys {show(prefix)}"
+        operation = f"Reading the history of the keys {show(key or prefix)}"
         error_context = {name: page[name] for name in ("section", "crumbs")}
         return cluster_error(request, error, operation, **error_context)
     return render(request, "history/range.html", page | context)
@@ -185,5 +187,5 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
 def _with_diffs(events: tuple[Event, ...]) -> list[Change]:
     return [
         Change(event, describe(event, DIFF_BYTES_MAX) if number < DIFFS_MAX else None)
-        for number, event in enumerate(events)
+        for number, event in enumerate(sorted(events, key=is_unchanged))
     ]

@@ -6,7 +6,7 @@
 3. The console sends the buffered events as HTML, and waits for the browser's acknowledgement before
    it sends more.
 
-If the browser is too slow, the oldest events are dropped and only their number is shown."""
+If the browser is too slow, the oldest events are dropped, and a notice above the list says so."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import json
 import time
 from collections import Counter
 from contextlib import suppress
-from typing import ClassVar
+from typing import ClassVar, cast
 
 from channels.db import database_sync_to_async
 from django.http import HttpRequest, QueryDict
@@ -23,19 +23,20 @@ from django.http import HttpRequest, QueryDict
 from console.audit_log import reveal
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.feed import EventBatch, Feed
-from console.domain.history.cursors import Cursor, Position, starts, unpack, was_seen
+from console.domain.history.cursors import Position, unpack
+from console.domain.roles import Role
 from console.domain.values import masking
+from console.models import Account
 from console.pages.watch.context import (
     ROWS_MAX,
     Counts,
-    SentRows,
     chips_html,
     counts_html,
+    dropped_html,
     export_url,
     position_after,
     reveal_html,
     rows_html,
-    skipped_html,
 )
 from console.pages.watch.scope import Scope, scope_of
 from console.web.live import CLOSE_SIGN_IN, LiveConsumer, account_of
@@ -64,24 +65,21 @@ class WatchConsumer(LiveConsumer):
     """The number of watched ranges by account ID."""
 
     async def connect(self) -> None:
-        self._hello: asyncio.Future[tuple[Position, Position]] = (
-            asyncio.get_running_loop().create_future()
-        )
+        self._hello: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         self._may_send = asyncio.Event()
         self._is_paused = False
         self._live_from = 0
         """The first revision that is written after the feed was opened."""
-        self._sent_rows = SentRows()
+        self._dropped: tuple[int, ...] = ()
+        """The first and the last revision with dropped events, if there are any."""
         await super().connect()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         """Handle a JSON message from the watch page. A message can have these fields:
 
-        - `page`, in the first message: the watch position when the page was rendered.
-        - `had`, in the first message: the last position that was received before a reconnect.
+        - `page`, in the first message: the watch position that the page has reached.
         - `ack`: the browser has received the last message.
-        - `pause`: true pauses the event list, and false resumes it.
-        - `clear`: the user has emptied the event list."""
+        - `pause`: true pauses the event list, and false resumes it."""
         if not text_data or len(text_data) > MESSAGE_BYTES_MAX:
             return
         try:
@@ -89,17 +87,11 @@ class WatchConsumer(LiveConsumer):
             if not isinstance(message, dict):
                 return
             if "page" in message and not self._hello.done():
-                page = unpack(message["page"])
-                received = (
-                    unpack(message["had"]) if message.get("had") else Position((), page.since)
-                )
-                self._hello.set_result((page, received))
+                self._hello.set_result(unpack(message["page"]))
         except (ValueError, RecursionError):
             return
         if "pause" in message:
             self._is_paused = message["pause"] is True
-        if "clear" in message:
-            self._sent_rows = SentRows()
         if "ack" in message:
             self._may_send.set()
 
@@ -124,22 +116,15 @@ class WatchConsumer(LiveConsumer):
         feed: Feed | None = None
         try:
             try:
-                page, received = await asyncio.wait_for(self._hello, HELLO_SECONDS)
+                position = await asyncio.wait_for(self._hello, HELLO_SECONDS)
             except TimeoutError:
                 await self.close(CLOSE_HELLO_TIMEOUT)
                 return
             try:
-                feed = await self._open_feed(scope, page, received)
+                feed = await self._open_feed(scope, position)
             except ClusterError:
                 await self.close(CLOSE_UNAVAILABLE)
                 return
-            # No events have been sent yet, so a reconnect must start where this socket started.
-            cursors = tuple(Cursor(part.keys, part.next_revision) for part in feed.parts)
-            position = (
-                received
-                if received.cursors
-                else Position(cursors, received.since, received.event_counts)
-            )
             feed.start()
             await self._stream_events(self.as_request(account), feed, scope, position)
         finally:
@@ -147,27 +132,23 @@ class WatchConsumer(LiveConsumer):
             if feed:
                 feed.close()
 
-    async def _open_feed(self, scope: Scope, page: Position, received: Position) -> Feed:
-        start_revisions = {
-            cursor.keys: cursor.revision
-            for cursor in starts(scope.ranges, received.cursors, page.cursors)
-        }
+    async def _open_feed(self, scope: Scope, position: Position) -> Feed:
+        start_revisions = {cursor.keys: cursor.revision for cursor in position.cursors}
         # A range has no start revision if the cluster denied access to it when the page was loaded.
         # The default hardly matters, because the cluster will deny the watch too.
-        wanted = {keys: start_revisions.get(keys, page.last + 1) for keys in scope.ranges}
+        wanted = {keys: start_revisions.get(keys, position.last + 1) for keys in scope.ranges}
         read = database_sync_to_async(self._recent_revisions, thread_sensitive=False)
         oldest_allowed, newest = await read(scope)
         self._live_from = newest + 1
         oldest = min(wanted.values())
         if oldest < oldest_allowed:  # for example, after a laptop has slept
-            await self.send(skipped_html(self.cluster, oldest, oldest_allowed - 1))
+            await self.send(self._dropped_html(scope, [oldest, oldest_allowed - 1]))
         feed: Feed = await database_sync_to_async(Reader(self.cluster).feed)(
             [(keys, max(start, oldest_allowed)) for keys, start in wanted.items()],
             puts=scope.has_puts,
             deletes=scope.has_deletes,
-            reached=max(_reached_revision(page), _reached_revision(received)),
+            reached=position.last,
             wants=scope.change_filter.shows,
-            is_new=lambda key, revision: not was_seen(key, revision, received.cursors),
             kept_max=ROWS_MAX,
         )
         return feed
@@ -183,12 +164,26 @@ class WatchConsumer(LiveConsumer):
                 return reader.recent_start(newest, compacted), newest
         return 0, 0
 
+    def _dropped_html(self, scope: Scope, revisions: list[int]) -> str:
+        """Extend the notice about dropped events to `revisions`, and render it."""
+        revisions = [*self._dropped, *revisions]
+        self._dropped = (min(revisions), max(revisions))
+        return dropped_html(self.cluster, scope, *self._dropped)
+
     def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> str:
         """Render new rows. If a secret in them is masked, add a bar that offers to show it."""
+        role = cast(Account, request.user).role_on(self.cluster)
+        may_edit = role is not None and role >= Role.EDITOR and not self.cluster.is_read_only
         with masking.request_scope():
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
-            html = rows_html(self.cluster, scope, batch, self._live_from, self._sent_rows)
+            html, dropped = rows_html(
+                self.cluster, scope, batch, self._live_from, may_edit=may_edit
+            )
+            if batch.left_out.events:
+                dropped += [batch.left_out.first, batch.left_out.last]
+            if dropped:
+                html += self._dropped_html(scope, dropped)
             if masking.current().has_masked:
                 html += reveal_html(self.cluster, scope)
             return html
@@ -230,13 +225,6 @@ class WatchConsumer(LiveConsumer):
                 await self.send("\n".join(fragments))
                 await self._may_send.wait()
             await asyncio.sleep(pause_seconds)
-
-
-def _reached_revision(position: Position) -> int:
-    """Return a revision that the cluster is known to have reached, or 0."""
-    if position.last < position.since:
-        return 0  # the watch is still at its start, which may be a future revision
-    return position.last
 
 
 class _EventRate:

@@ -2,8 +2,7 @@
 
 The page has three parts that change:
 
-- The rows list the events, newest first. Repeated changes of a key can be combined ("folded") into
-  one row, so that a busy key doesn't fill the list. A `Fold` holds the changes of one row.
+- The rows list the revisions, newest first.
 - The chips are badges that show the state of the watch, such as "live" or "connecting".
 - The counters show, for example, the number of events per second.
 
@@ -20,55 +19,26 @@ from django.template.loader import render_to_string
 from django.urls import reverse
 
 from console.cluster_api.feed import Connection, EventBatch, Feed
-from console.domain.history.changes import describe
+from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
-from console.domain.history.folding import Fold, Timeline
 from console.domain.history.timeline import entries_of
 from console.domain.paging import EVERYTHING
-from console.domain.records import Event
+from console.domain.transfer.prefixes import common_folder
 from console.models import Cluster
-from console.monitoring.authors import changes_of
 from console.pages.watch.scope import Scope, label
-from console.web.change_rows import Row
-from console.web.key_urls import pairs_url
+from console.web.change_filter import filter_url
+from console.web.change_rows import Row, by_author, rows_of
+from console.web.key_urls import page_url, pairs_url
+from kvserver.client.key_ranges import prefix_range
 
 ROWS_MAX = 300
 """The maximum number of rows in the event list. Must equal ROWS_MAX in static/pages/watch.js."""
-DIFF_BYTES_MAX = 32 * 1024
-DIFF_BYTES_PER_FRAME = 256 * 1024
-"""The total size of the values that are shown as diffs in one WebSocket message."""
 
 ROWS_HTML_BYTES_MAX = 768 * 1024
 """The size limit for one message's rows. It leaves room for other data within daphne's 1 MiB."""
 
-CONTINUED_LINES_MAX = 100
-"""A row with more lines than this is no longer updated. Its key's next change begins a new row."""
-
 NOT_LIVE_STATES = ("stopped", "resuming", "connecting")
 """The connection states other than "live", the worst first."""
-
-
-class SentRows:
-    """The newest rows that one socket has sent, so that later changes can be folded into them."""
-
-    def __init__(self) -> None:
-        self._folds: dict[tuple[bytes, str], Fold] = {}
-
-    def forget(self) -> None:
-        self._folds.clear()
-
-    def merge_earlier_row_into(self, fold: Fold) -> None:
-        """If a row was sent for the same key and kind of change, add its changes to `fold`.
-
-        Then remember `fold` for the key's next change, unless it has too many lines."""
-        name = (fold.entry.first, fold.entry.verb)
-        if earlier := self._folds.pop(name, None):
-            fold.absorb(earlier)
-        if fold.line_count <= CONTINUED_LINES_MAX:
-            without_values = replace(fold.entry, sample=[], deletions=[])
-            self._folds[name] = replace(fold, entry=without_values)
-        if len(self._folds) > ROWS_MAX:
-            del self._folds[next(iter(self._folds))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,22 +58,27 @@ class ListedRange:
     refusal: str = ""
 
 
-def rows_of(
-    cluster: Cluster, events: Sequence[Event], *, folds: bool, rows_max: int = ROWS_MAX
-) -> list[Row]:
-    """Return the rows for the events, newest first. Each key of a transaction gets a row."""
-    timeline = Timeline(rows_max, folds=folds)
-    timeline.extend(entry for event in reversed(events) for entry in entries_of([event]))
-    changes = changes_of(cluster, (fold.entry.sample[0] for fold in timeline.rows))
-    rows: list[Row] = []
-    budget_bytes = DIFF_BYTES_PER_FRAME
-    for fold in timeline.rows:
-        event = fold.entry.sample[0]
-        diff = describe(event, min(budget_bytes, DIFF_BYTES_MAX))
-        rows.append(Row(fold, changes[event.revision], diff=diff))
-        if diff:
-            budget_bytes -= event.size_bytes
-    return rows
+def row_context(cluster: Cluster, scope: Scope) -> dict[str, Any]:
+    """Return what history/_row.html needs for its links."""
+    return {
+        "cluster": cluster,
+        "only_key": scope.only_key,
+        "filter_url": filter_url(page_url(cluster, "watch"), scope.query()),
+    }
+
+
+def history_url(cluster: Cluster, scope: Scope, **period: int) -> str:
+    """Return the URL of History with the filter of the watch. History takes only one key or prefix,
+    so other ranges become the folder that contains them."""
+    first, *others = scope.ranges
+    if scope.only_key:
+        pairs = [("key", show(scope.only_key))]
+    elif first == prefix_range(first.start) and not others:
+        pairs = [("prefix", show(first.start))]
+    else:
+        pairs = [("prefix", show(common_folder(first.start, scope.ranges[-1].end)))]
+    pairs += [(name, str(revision)) for name, revision in period.items()]
+    return pairs_url(page_url(cluster, "history"), pairs + scope.change_filter.pairs)
 
 
 def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
@@ -117,56 +92,35 @@ def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
 
 
 def rows_html(
-    cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int, sent: SentRows
-) -> str:
-    """Render a batch of watch events as HTML rows for the top of the event list.
+    cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int, *, may_edit: bool
+) -> tuple[str, list[int]]:
+    """Render a batch of watch events as HTML rows for the top of the event list. Also return the
+    revisions whose rows didn't fit in the message.
 
     `live_from` is the first revision written after the watch began. Events from that revision on
     show the time at which they arrived, unless their exact time is known."""
-    # Don't fold if events are missing, because a row could show an outdated change as the latest.
-    folds = scope.folds and not batch.gaps
-    rows = rows_of(cluster, batch.events, folds=folds)
-    rows = [_with_arrival(row, batch, live_from) for row in rows]
-    event_counts = [row.fold.times for row in rows]
-    has_events_without_row = sum(event_counts) < len(batch.events)
-    if batch.gaps or batch.left_out.events or has_events_without_row:
-        sent.forget()
-    for row in rows:
-        if folds and not row.is_long:
-            sent.merge_earlier_row_into(row.fold)
-    context = {
-        "cluster": cluster,
-        "scope": scope,
-        "left_out": batch.left_out,
+    change_filter = scope.change_filter
+    entries = by_author(cluster, list(entries_of(batch.events)), change_filter.author)
+    entries = [entry for entry in entries if not change_filter.changes_only_hidden_fields(entry)]
+    rows = [_with_arrival(row, batch, live_from) for row in rows_of(cluster, entries[::-1])]
+    context = row_context(cluster, scope) | {
+        "may_edit": may_edit,
+        "partial_revision": batch.left_out.last,
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,
     }
-    if batch.events:
-        context["revisions_read"] = (batch.events[0].revision, batch.events[-1].revision)
+    count = len(rows)
     while True:
-        context["rows"] = rows
-        context["unshown"] = len(batch.events) - sum(event_counts[: len(rows)])
-        html = render_to_string("watch/_rows.html", context)
-        if len(html.encode()) <= ROWS_HTML_BYTES_MAX or not rows:
-            return html
-        rows = _shortened(rows)
+        html = render_to_string("watch/_rows.html", context | {"rows": rows[:count]})
+        if len(html.encode()) <= ROWS_HTML_BYTES_MAX or not count:
+            return html, [row.entry.revision for row in rows[count:]]
+        count //= 2
 
 
-def _shortened(rows: list[Row]) -> list[Row]:
-    """Return smaller rows by dropping the older half of the diffs.
-
-    If no row has a diff, drop the older half of the rows."""
-    with_diff = [index for index, row in enumerate(rows) if row.diff]
-    if not with_diff:
-        return rows[: len(rows) // 2]
-    middle = with_diff[len(with_diff) // 2]
-    return rows[:middle] + [replace(row, diff=None) for row in rows[middle:]]
-
-
-def skipped_html(cluster: Cluster, first: int, last: int) -> str:
-    """Render the note that these revisions are too old to be replayed."""
-    context = {"cluster": cluster, "skipped": (first, last), "oob": True}
-    return render_to_string("watch/_rows.html", context)
+def dropped_html(cluster: Cluster, scope: Scope, first: int, last: int) -> str:
+    """Render the notice above the list that events between these revisions are missing."""
+    url = history_url(cluster, scope, since=first, until=last)
+    return render_to_string("watch/_dropped.html", {"first": first, "last": last, "url": url})
 
 
 def reveal_html(cluster: Cluster, scope: Scope) -> str:
@@ -246,7 +200,7 @@ def export_url(cluster: Cluster, scope: Scope, first: int, last: int) -> str | N
     if last < first:
         return None
     more = [("from", str(first)), ("to", str(last))]
-    return pairs_url(reverse("watch_export", args=[cluster.slug]), scope.query(start=False) + more)
+    return pairs_url(reverse("watch_export", args=[cluster.slug]), scope.query() + more)
 
 
 def listed_ranges(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> list[ListedRange]:

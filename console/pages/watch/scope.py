@@ -1,4 +1,4 @@
-"""Parses the watch page's URL into a `Scope`: the key ranges, filters and start revision to watch.
+"""Parses the watch page's URL into a `Scope`: the key ranges and filters to watch.
 
 A URL can name several ranges by repeating these parameters:
 
@@ -24,7 +24,7 @@ from console.domain.history.cursors import union
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.web.change_filter import ChangeFilter
-from console.web.key_urls import InvalidInput, Pairs, bytes_of, number_of
+from console.web.key_urls import InvalidInput, Pairs, bytes_of
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
 KINDS = {"all": "All events", "puts": "Puts only", "deletes": "Deletes only"}
@@ -38,24 +38,19 @@ Value = TypeVar("Value")
 class Scope:
     """The ranges and filters of a watch.
 
-    Empty `requested` means all keys. `start` is the first revision, or 0 for now. `errors`
-    describes the invalid parameters, which were ignored.
+    Empty `requested` means all keys. `errors` describes the invalid parameters, which were ignored.
     """
 
     requested: tuple[KeyRange, ...] = ()
     kind: str = "all"
-    start: int = 0
     change_filter: ChangeFilter = field(default_factory=ChangeFilter)
     errors: tuple[str, ...] = ()
 
     @property
-    def is_one_key(self) -> bool:
-        return len(self.requested) == 1 and self.requested[0] == one_key(self.requested[0].start)
-
-    @property
-    def folds(self) -> bool:
-        """Whether repeated changes of a key share one row. False if only one key is watched."""
-        return self.change_filter.folds and not self.is_one_key
+    def only_key(self) -> bytes:
+        """The watched key if it is the only one, otherwise empty."""
+        key = self.ranges[0].start
+        return key if self.ranges == (one_key(key),) else b""
 
     @property
     def ranges(self) -> tuple[KeyRange, ...]:
@@ -74,16 +69,15 @@ class Scope:
         is_wanted_kind = self.has_deletes if event.is_delete else self.has_puts
         return is_wanted_kind and self.change_filter.shows(event.key)
 
-    def query(self, *, without: KeyRange | None = None, start: bool = True) -> Pairs:
-        """Return the query parameters that describe this watch.
+    @property
+    def filter_pairs(self) -> Pairs:
+        kind = [] if self.kind == "all" else [("show", self.kind)]
+        return kind + self.change_filter.pairs
 
-        The range `without` is left out. If `start` is false, the start revision is left out too."""
+    def query(self, *, without: KeyRange | None = None) -> Pairs:
+        """Return the query parameters that describe this watch, except for the range `without`."""
         pairs = [pair for keys in self.requested if keys != without for pair in pairs_of(keys)]
-        if self.kind != "all":
-            pairs.append(("show", self.kind))
-        if start and self.start:
-            pairs.append(("rev", str(self.start)))
-        return pairs + self.change_filter.pairs
+        return pairs + self.filter_pairs
 
 
 def pairs_of(keys: KeyRange) -> Pairs:
@@ -122,7 +116,6 @@ def scope_of(query: QueryDict) -> Scope:
     return Scope(
         ranges[:RANGES_MAX],
         parser(lambda: _parse_kind(query.get("show", "all")), "all"),
-        parser(lambda: number_of(query.get("rev", "").replace(" ", "")), 0),
         parser(lambda: ChangeFilter.of(query), ChangeFilter()),
         tuple(parser.errors),
     )

@@ -55,7 +55,7 @@ class Flood:
             self.events += 1000
 
 
-def test_watch_events_appear_and_expand_by_keyboard(tab: Visit, served_store) -> None:
+def test_watch_events_appear_and_are_exported(tab: Visit, served_store) -> None:
     tab.open("/c/local/keys")
     page = tab.page
     tab.chord("g", "w")
@@ -69,20 +69,18 @@ def test_watch_events_appear_and_expand_by_keyboard(tab: Visit, served_store) ->
     served_store.put(b"/live/<u>one", b"new\n")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(2)
     expect(page.locator(ROWS).first).to_contain_text("/live/<u>one")
-    page.locator(f"{ROWS} summary").first.focus()
-    page.keyboard.press("Enter")
-    expect(page.locator(".diff .add").first).to_have_text("+new")
+    expect(page.locator(ROWS).first).to_contain_text("old → new")
+    expect(page.get_by_role("link", name="Restore previous")).to_have_count(2)
     tab.assert_accessible()
     served_store.delete(b"/live/<u>one")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(3)
-    expect(page.locator(".diff .add").first).to_be_visible()
     expect(page.locator("#watch-counts")).to_contain_text("1 deleted")
     with page.expect_download() as download:
         page.get_by_role("link", name="Export as NDJSON").click()
     assert len(download.value.path().read_text().splitlines()) == 3
 
 
-def test_heartbeats_share_a_row_and_one_click_hides_them(tab: Visit, served_store) -> None:
+def test_one_click_hides_heartbeats(tab: Visit, served_store) -> None:
     tab.open("/c/local/watch?prefix=/pg/")
     page, rows = tab.page, tab.page.locator(ROWS)
     expect(page.locator(CHIP)).to_have_text("live")
@@ -90,10 +88,9 @@ def test_heartbeats_share_a_row_and_one_click_hides_them(tab: Visit, served_stor
     for beat in range(4):
         revision = served_store.put(b"/pg/members/pg1", shapes.patroni_member(beat))
         expect(rows.first).to_contain_text(f"rev {revision}")
-    expect(rows).to_have_count(3)
-    expect(rows.locator("[data-fact=times]")).to_have_text(["3 changes"])
+    expect(rows).to_have_count(5)
     expect(rows.first.locator(".change-line > span")).to_have_text("xlog_location: 2 → 3")
-    rows.first.get_by_role("button", name="Hide folder").click()
+    rows.first.get_by_role("link", name="Hide folder").click()
     expect(page).to_have_url(re.compile("hide_prefix="))
     expect(rows).to_have_count(1)
     served_store.put(b"/pg/members/pg1", shapes.patroni_member(9))
@@ -101,18 +98,18 @@ def test_heartbeats_share_a_row_and_one_click_hides_them(tab: Visit, served_stor
     expect(rows.locator("[data-fact=key]")).to_have_text(["/pg/config"] * 2)
 
 
-def test_adding_and_removing_watch_ranges_keeps_the_event_list(tab: Visit, served_store) -> None:
+def test_list_matches_the_ranges_after_adding_and_removing_one(tab: Visit, served_store) -> None:
     tab.open("/c/local/watch?prefix=/one/")
     page = tab.page
     expect(page.locator(CHIP)).to_have_text("live")
-    first = served_store.put(b"/one/a", b"v")
+    served_store.put(b"/one/a", b"v")
     expect(page.locator(ROWS)).to_have_count(1)
     page.get_by_label("Add a prefix").fill("/two/")
     page.keyboard.press("Enter")
     expect(page.locator(RANGES)).to_have_text(["/one/…", "/two/…"])
     expect(page.locator(CHIP)).to_have_text("live")
     served_store.put(b"/two/a", b"v")
-    last = served_store.put(b"/one/b", b"v")
+    served_store.put(b"/one/b", b"v")
     expect(page.locator(ROWS)).to_have_count(3)
     tab.assert_accessible()
     page.get_by_role("link", name="Stop watching /one/…").click()
@@ -120,10 +117,7 @@ def test_adding_and_removing_watch_ranges_keeps_the_event_list(tab: Visit, serve
     expect(page.locator(CHIP)).to_have_text("live")
     served_store.put(b"/one/c", b"v")
     served_store.put(b"/two/b", b"v")
-    expect(page.locator(ROWS)).to_have_count(4)
-    expect(page.locator(ROWS).first).to_contain_text("/two/b")
-    expect(page.locator("#watch-counts")).to_contain_text("4 new events")
-    assert first < last
+    expect(page.locator(f"{ROWS} [data-fact=key]")).to_have_text(["/two/b", "/two/a"])
     page.get_by_role("button", name="Clear").click()
     expect(page.locator(ROWS)).to_have_count(0)
 
@@ -214,8 +208,8 @@ def test_page_stays_responsive_with_very_many_events(
     served_store.put(b"/flood/last", b"v")
     expect(count).to_have_text(str(load.events + 1))
     expect(page.locator(f"{ROWS}:has-text('/flood/last')")).to_have_count(1)
-    assert page.locator(f"{ROWS}[data-key]").count() <= 300
-    expect(page.locator("[data-state=too-fast]").first).to_be_attached()
+    assert page.locator(ROWS).count() <= 300
+    expect(page.locator("[data-state=dropped]")).to_be_in_viewport()
     assert served.console_rss_bytes() - before < 48 * 1024 * 1024
 
 

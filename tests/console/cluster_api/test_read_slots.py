@@ -7,7 +7,7 @@ import pytest
 from django.test import signals
 from django.urls import reverse
 
-from console.cluster_api import events, read_slots
+from console.cluster_api import read_slots
 from console.domain.byte_text import show
 from console.domain.records import Key
 
@@ -50,11 +50,3 @@ def test_large_values_are_freed_when_their_page_ends(as_viewer, store, prefix, m
     store.put(prefix + b"k", bytes(read_slots.SMALL_BYTES))
     assert as_viewer.get(reverse("keys", args=["one"]), {"prefix": show(prefix)}).status_code == 200
     assert not [one for one in gc.get_objects() if type(one) is Key and one.key == prefix + b"k"]
-
-
-def test_ranges_of_a_watch_page_share_one_size_limit(as_viewer, store, prefix, monkeypatch) -> None:
-    monkeypatch.setattr(events, "BYTES_MAX", 30_000)
-    for name in (b"a1", b"a2", b"b1", b"b2"):
-        store.put(prefix + name, bytes(10_000))
-    query = {"prefix": [show(prefix + b"a"), show(prefix + b"b")]}
-    assert as_viewer.get(reverse("watch", args=["one"]), query).context["unshown"] == 2

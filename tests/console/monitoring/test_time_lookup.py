@@ -180,9 +180,7 @@ def test_every_revision_field_takes_a_time(as_admin, cluster, store: Store, pref
     for route, name in PARAMETERS.items():
         url = reverse(route, args=["one"])
         answer = as_admin.get(url, {"prefix": "/t/", name: "0 s ago"})
-        assert answer.headers["Location"] == (
-            f"{url}?prefix=/t/&{name}={revision + (route == 'watch')}"
-        )
+        assert answer.headers["Location"] == (f"{url}?prefix=/t/&{name}={revision}")
 
 
 @pytest.mark.only_on_etcd

@@ -73,7 +73,7 @@ OBJECTS: dict[str, list[str]] = {
     "key_search": ["/c/local/keys/search" + more for more in ("", "?q=/app/", "?q=%3C&in=values")],
     "revision": ["/c/local/revision/{revision}"],
     "history": ["/c/local/history", "/c/local/history?show=deleted"],
-    "watch": ["/c/local/watch", "/c/local/watch?prefix=/hostile/&prefix=/app/&rev=1"],
+    "watch": ["/c/local/watch", "/c/local/watch?prefix=/hostile/&prefix=/app/&hide=/app/a"],
     "lease": ["/c/local/lease/{lease}"],
     "revoke_lease": ["/c/local/lease/{lease}/revoke"],
     "hashes": ["/c/local/maintenance/hashes" + more for more in ("", "?start=1")],

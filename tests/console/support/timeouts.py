@@ -10,7 +10,6 @@ TIMEOUTS = (
     "cluster_api.reader.STATUS_SECONDS",
     "cluster_api.timeline.SEARCH_SECONDS",
     "cluster_api.writer.WRITE_SECONDS",
-    "domain.history.folding.PROCESSOR_SECONDS_MAX",
     "pages.keys.tree_pane.LEVEL_SECONDS_MAX",
     "monitoring.sampler.LEADER_SECONDS",
     "monitoring.summary.WAIT_SECONDS",

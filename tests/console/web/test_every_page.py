@@ -12,8 +12,8 @@ from console.cluster_api.client_pool import clients
 from console.cluster_api.directory_cache import CALLS_MAX as DIRECTORY_CALLS
 from console.cluster_api.events import VERSIONS_MAX
 from console.models import Cluster
-from console.pages.history.timeline import ROWS_MAX
 from console.pages.leases.views import PAGE_LEASES
+from console.web.change_rows import PAGE_ROWS_MAX
 from kvserver.admin.locks import LEASES_MAX
 from kvserver.client.transport import Transport
 from kvserver.proto import auth_pb2, rpc_pb2
@@ -38,7 +38,7 @@ MORE = {
     "key_search": TREE_CALLS_MAX,
     "delete_keys": CALLS_MAX + 2,
     "key_history": CALLS_MAX + VERSIONS_MAX,
-    "history": CALLS_MAX + ROWS_MAX,
+    "history": CALLS_MAX + PAGE_ROWS_MAX,
     "watch": 2 * CALLS_MAX,  # for two ranges
     **dict.fromkeys(("maintenance", "maintenance_live", "free_space"), 3 * CALLS_MAX),
     "leases": PAGE_LEASES + 2,

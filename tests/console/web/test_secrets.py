@@ -40,7 +40,8 @@ def test_pages_mask_a_secret_until_it_is_revealed(
         url("key", key=key, **{"as": "hex"}),
         url("key_history", key=key, a=old, b=new),
         url("restore_key", key=key, rev=old),
-        url("watch", prefix=folder, rev=old),
+        url("watch", prefix=folder),
+        url("history", key=key, hide_field="other"),
         url("restore_previous", start=key, end=key + "0", revision=new),
         reverse("revision", args=["one", new]),
     ):

@@ -175,6 +175,6 @@ class Load:
             frames = 0
             while frames < 3 and not self._stopping.is_set():
                 with suppress(TimeoutError):
-                    frames += 'class="event"' in socket.recv(1)
+                    frames += 'class="moment"' in socket.recv(1)
                     socket.send('{"ack": 1}')
         self.done["live watch"] += frames == 3

@@ -6,11 +6,12 @@ import pytest
 
 from console.cluster_api import events, timeline
 from console.domain.byte_text import show
-from console.domain.history import folding
 from console.jobs import runner
 from console.models import AuditRow
+from console.web.change_rows import PAGE_ROWS_MAX, PAGE_ROWS_MIN
 from kvserver.admin.history import changes
 from kvserver.admin.history.replay import WatchStream
+from kvserver.admin.values.change_summary import summarize
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
 from tests.console.support import shapes
@@ -24,7 +25,6 @@ from tests.console.support.pages import (
 )
 from tests.console.support.previews import apply, effect, follow, press
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.recorded_writes import replay
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -34,17 +34,16 @@ def jobs_run_in_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
 
 
-@pytest.fixture(autouse=True)
-def pages_have_time_on_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timeline, "SEARCH_SECONDS", 600)
-    monkeypatch.setattr(events, "HISTORY_SECONDS", 600)
-    monkeypatch.setattr(folding, "PROCESSOR_SECONDS_MAX", 600)
-
-
 def history(browser, prefix: bytes, **params: object) -> str:
     response = browser.get("/c/one/history", {"prefix": show(prefix), **params})
     assert response.status_code == 200
     return response.text
+
+
+def click(browser, page, text: str) -> str:
+    """Follow the first link with this text."""
+    link = select(page, "a")[texts(page, "a").index(text)]
+    return browser.get(link["href"]).text
 
 
 def send(store: Store, *operations: Put | Delete) -> int:
@@ -78,7 +77,7 @@ def test_timeline_has_one_row_for_each_request(as_viewer, store, prefix) -> None
 @pytest.mark.parametrize(
     "limit",
     [
-        "console.pages.history.timeline.FOLDED_ROWS_MAX",
+        "console.web.change_rows.PAGE_ROWS_MAX",
         "kvserver.admin.history.changes.FIRST_WINDOW_REVISIONS",
     ],
 )
@@ -104,66 +103,88 @@ def test_window_with_too_many_events_is_read_again_in_parts(
     assert revisions(history(as_viewer, prefix, since=written[0])) == written[::-1]
 
 
-def test_changed_settings_are_on_the_first_page_despite_heartbeats(
-    as_viewer, store, prefix
-) -> None:
-    for number in (3, 5):
-        store.put(prefix + b"web", shapes.deployment(number))
-        changed = store.put(prefix + b"config", shapes.patroni_config(number))
-    for beat in range(60):
-        store.put(prefix + b"members/pg1", shapes.patroni_member(beat))
-        store.put(prefix + b"leases/node-1", shapes.node_lease(beat))
+def test_repeated_changes_each_have_their_row_author_and_restore(as_editor, store, prefix) -> None:
+    as_editor.post("/c/one/keys/new", {"key": show(prefix + b"a"), "value": "0"})
+    written = [store.put(prefix + b"a", b"%d" % number) for number in range(1, 12)]
+    page = history(as_editor, prefix)
+    assert revisions(page) == [*reversed(written), written[0] - 1]
+    assert len(set(restore_links(page))) == 12
+    assert ["eddie" in row for row in texts(page, ".timeline > li")] == [False] * 11 + [True]
+
+
+def test_first_page_compares_only_its_own_rows(as_viewer, store, prefix, monkeypatch) -> None:
+    for beat in range(PAGE_ROWS_MAX + 5):
+        store.put(prefix, shapes.patroni_member(beat))
+    compared = []
+
+    def counting(*values):
+        compared.append(values)
+        return summarize(*values)
+
+    monkeypatch.setattr("console.domain.history.changes.summarize", counting)
+    assert len(revisions(history(as_viewer, prefix))) == len(compared) == PAGE_ROWS_MAX
+
+
+def test_page_of_large_values_has_fewer_rows(as_viewer, store, prefix) -> None:
+    for _ in range(PAGE_ROWS_MIN + 1):
+        store.put(prefix, bytes(60_000))
     page = history(as_viewer, prefix)
-    assert texts(page, "[data-fact=times]") == ["59 changes"] * 2
-    assert texts(page, "[data-state=changed] .change-line > span")[:2] == [
-        "postgresql.parameters.max_connections: 3 → 5",
-        "spec.replicas: 3 → 5",
-    ]
-    assert texts(page, ".change-line > span")[-1] == "xlog_location: 58 → 59"
-    assert changed not in revisions(history(as_viewer, prefix, fold="off"))
-    folder = select(page, "button[name=hide_prefix]")[0]["value"]
-    key = select(page, "button[name=hide]")[1]["value"]
-    page = history(as_viewer, prefix, hide=key, hide_prefix=folder)
-    assert texts(page, ".revision")[0] == f"rev {changed}"
-    show_again = select(page, "#hide .range a")[0]["href"]
-    assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["59 changes"]
+    assert len(revisions(page)) == PAGE_ROWS_MIN and select(page, "a[rel=next]")
 
 
-def test_edit_is_on_the_first_page_after_writes_to_many_folders(as_viewer, store, prefix) -> None:
+@pytest.mark.parametrize("link", ["Hide key", "Hide folder"])
+def test_hidden_changes_return_when_the_filter_is_removed(as_viewer, store, prefix, link) -> None:
     edited = store.put(prefix + b"config", b"v")
-    for number in range(42):
-        store.put(prefix + b"%d/status" % number, b"v")
-    assert edited in revisions(history(as_viewer, prefix))
+    beat = store.put(prefix + b"a&b/\xff #", b"v")
+    page = click(as_viewer, history(as_viewer, prefix), link)
+    assert revisions(page) == [edited]
+    remove = select(page, ".change-filter a")[-1]
+    assert revisions(as_viewer.get(remove["href"]).text) == [beat, edited]
+
+
+@pytest.mark.parametrize("path", ["history", "key/history", "watch"])
+def test_hiding_a_field_leaves_the_changes_of_other_fields(as_viewer, store, prefix, path) -> None:
+    values = [(b"a", 0), (b"a", 1), (b"b", 2), (b"b", 2), (b"b", 3)]
+    written = [store.put(prefix, b"role: %s\nbeat: %d" % value) for value in values]
+    store.put(prefix + b"other", b"")
+    page = as_viewer.get(f"/c/one/{path}", {"key": show(prefix)})
+    page = click(as_viewer, page, "Hide changes of only these fields")
+    assert revisions(page) == [written[2], written[0]]
+
+
+def test_field_filter_does_not_confirm_the_fields_of_a_secret(as_viewer, store, prefix) -> None:
+    written = [store.put(prefix + b"password", b'{"guess": %d}' % number) for number in (1, 2)]
+    assert revisions(history(as_viewer, prefix, hide_field="guess")) == written[::-1]
+
+
+def test_period_begins_with_the_first_change_after_its_time(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
+    before, after = store.put(prefix, b"1"), store.put(prefix, b"2")
+    monkeypatch.setattr(
+        "console.pages.history.timeline.revision_bounds", lambda *_: (before, before)
+    )
+    assert revisions(history(as_viewer, prefix, since="1 hour ago")) == [after]
+    assert revisions(history(as_viewer, prefix, until="1 hour ago")) == [before]
 
 
 def test_transaction_shows_its_fields_also_in_large_values(as_viewer, store, prefix) -> None:
     for number in (1, 2):
         large = b'{"pad": "%s", "b": %d}' % (b"x " * 35_000, number)
         store.put_all({prefix + b"a": b"a: %d" % number, prefix + b"b": large})
-    assert texts(history(as_viewer, prefix), ".change-line > span") == ["a: 1 → 2", "b: 1 → 2"]
+    assert texts(history(as_viewer, prefix), ".change-line > span")[:2] == ["a: 1 → 2", "b: 1 → 2"]
 
 
-def test_edits_are_visible_five_minutes_after_a_real_rollout(as_viewer, store, prefix) -> None:
-    replay(store.client, prefix, idle_seconds=300)
+def test_transaction_shows_the_changed_key_and_links_to_the_rest(as_viewer, store, prefix) -> None:
+    settings = {prefix + b"%d" % number: b"old" for number in range(9)}
+    store.put_all(settings)
+    store.put_all(settings | {prefix + b"7": b"new"})
     page = history(as_viewer, prefix)
-    assert set(texts(page, "div > .what-changed > .change-line > span")) >= {
-        "spec.replicas: 3 → 5",
-        'spec.template.spec.containers[shop].image: "shop:1.4" → "shop:1.5"',
-        'spec.template.spec.containers[shop].env[LOG_LEVEL].value: "info" → "debug"',
-        'postgresql.parameters.work_mem: "4MB" → "64MB"',
-        "ttl: 30 → 60",
-        'role: "replica" → "primary"',
-    }
-
-
-def test_folded_row_compares_each_write_with_its_own_predecessor(as_editor, store, prefix) -> None:
-    store.put(prefix, b"a: 0\nb: 0\nc: 0")
-    store.put(prefix, b"a: 1\nb: 0\nc: 0")
-    store.put_all({prefix + b"other": b"", prefix: b"a: 1\nb: 1\nc: 0"})
-    store.put(prefix, b"a: 1\nb: 1\nc: 1")
-    row = select(history(as_editor, prefix), ".timeline > li")[0]
-    assert texts(row, ".change-line > span") == ["c: 0 → 1", "a: 0 → 1"]
-    assert not restore_links(row)  # it would undo only one of them
+    assert texts(page, "[data-state=changed] .change-key") == ["7 old → new"]
+    keys = texts(
+        click(as_viewer, page, "8 more keys with the same value as before"), ".change h2 a"
+    )
+    assert (keys[0], len(keys)) == (show(prefix + b"7"), 9)
 
 
 def test_deletion_mentions_a_lease_only_if_the_key_had_one(as_viewer, store, prefix) -> None:

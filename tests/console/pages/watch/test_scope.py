@@ -14,10 +14,8 @@ from console.domain.history.cursors import (
     Position,
     overlap,
     pack,
-    starts,
     union,
     unpack,
-    was_seen,
 )
 from console.domain.paging import EVERYTHING
 from console.pages.watch.context import Chip, chips_of
@@ -56,9 +54,7 @@ def test_all_forms_of_watch_ranges_are_parsed(query: str, ranges: tuple[KeyRange
     assert not scope(query).errors
 
 
-@pytest.mark.parametrize(
-    "query", ["prefix=%5C", "key=c&end=a", "show=x", "rev=x", "rev=-1", "text=%5C"]
-)
+@pytest.mark.parametrize("query", ["prefix=%5C", "key=c&end=a", "show=x", "text=%5C"])
 def test_invalid_watch_parameter_is_reported_and_valid_ranges_are_kept(query: str) -> None:
     found = scope("prefix=ok&" + query)
     assert len(found.errors) == 1
@@ -87,36 +83,6 @@ def test_union_of_ranges_covers_each_key_exactly_once(ranges: list[KeyRange], ke
     merged = union(ranges)
     assert sum(key in keys for keys in merged) == any(key in keys for keys in ranges)
     assert not any(overlap(a, b) for n, a in enumerate(merged) for b in merged[:n])
-
-
-@given(
-    st.lists(st.tuples(RANGES, st.integers(2, 9)), max_size=4),
-    st.lists(RANGES, min_size=1, max_size=3),
-    st.lists(st.tuples(KEYS, st.integers(1, 12)), max_size=20),
-)
-def test_watch_with_changed_ranges_continues_without_gaps_or_duplicates(old, new, events) -> None:
-    """A client that watched the ranges `old` continues with `new` from a page at revision 10. It
-    must see each event exactly once."""
-    cursors_before: list[Cursor] = []
-    for keys, revision in old:
-        if not any(overlap(keys, cursor.keys) for cursor in cursors_before):
-            cursors_before.append(Cursor(keys, revision))
-    ranges = union(new)
-    page = [Cursor(keys, 10) for keys in ranges]
-    start_revisions = {
-        cursor.keys: cursor.revision for cursor in starts(ranges, cursors_before, page)
-    }
-    assert set(start_revisions) == set(ranges)
-    for key, revision in events:
-        before = next((cursor for cursor in cursors_before if key in cursor.keys), None)
-        shown = any(
-            key in keys and revision >= start and not was_seen(key, revision, cursors_before)
-            for keys, start in start_revisions.items()
-        )
-        if before and any(key in keys for keys in ranges):
-            assert shown == (revision >= before.revision)
-        elif revision >= 10 and any(key in keys for keys in ranges):
-            assert shown
 
 
 @given(

@@ -20,7 +20,7 @@ from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
 from console.models import Account, Cluster, PersonalCredentials
-from console.pages.watch import consumer, views, views_export
+from console.pages.watch import consumer, views_export
 from console.web import live
 from console.web.key_urls import pairs_url, query_url
 from kvserver.client import Client
@@ -29,7 +29,7 @@ from kvserver.client.resumable_watch import Events
 from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import counts, revisions, states, texts, words
+from tests.console.support.pages import counts, revisions, select, states, texts, words
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess, wait_until
@@ -49,7 +49,6 @@ def reset_open_watches(monkeypatch) -> None:
 
 
 def page(browser, *pairs: tuple[str, str], **query: str):
-    query.setdefault("fold", "off")
     return browser.get(pairs_url(reverse("watch", args=["one"]), [*pairs, *query.items()]))
 
 
@@ -93,50 +92,20 @@ def test_watch_text_filter_ignores_case(as_viewer, store, prefix) -> None:
     assert not revisions(text) and 'data-state="no-match"' in text
 
 
-@pytest.mark.also_on_etcd
-def test_watch_starts_at_the_given_revision_and_reports_a_compacted_one(
-    as_viewer, store, prefix
-) -> None:
-    written = [store.put(prefix, b"%d" % number) for number in range(4)]
-    text = page(as_viewer, prefix=show(prefix), rev=str(written[1])).text
-    assert revisions(text) == written[:0:-1]
-    store.compact(written[2])
-    text = page(as_viewer, prefix=show(prefix), rev=str(written[1])).text
-    assert revisions(text) == [written[3]]
-    assert counts(text) == {"gap-first": written[1], "gap-last": written[2]}
-    later = page(as_viewer, prefix=show(prefix), rev=str(written[3] + 10)).text
-    assert "future" in states(later)
-    assert position_in(later)["at"][0][2] == str(written[3] + 10)
+def test_hidden_keys_take_no_place_on_the_watch_page(as_viewer, store, prefix) -> None:
+    edited = store.put(prefix + b"config", b"v")
+    for _ in range(11):
+        store.put_all({prefix + b"nodes/%d" % number: b"" for number in range(100)})
+    hide = select(page(as_viewer, prefix=show(prefix)), "a[href*=hide_prefix]")[0]
+    assert revisions(as_viewer.get(hide["href"]).text) == [edited]
 
 
-@pytest.mark.also_on_etcd
-def test_watch_page_says_when_it_omits_events_because_of_its_limits(
-    as_viewer, store, prefix, monkeypatch
-) -> None:
-    monkeypatch.setattr(views, "ROWS_AT_FIRST", 2)
-    monkeypatch.setattr(views, "PAGE_REVISIONS", 3)
-    written = [store.put(prefix, b"%d" % number) for number in range(6)]
-    text = page(as_viewer, prefix=show(prefix)).text
-    assert revisions(text) == [written[5], written[4]]
-    assert "1 earlier event" in words(text)
-    text = page(as_viewer, prefix=show(prefix), rev=str(written[0])).text
-    assert revisions(text) == [written[2], written[1]]
-    later = re.search(r'<a href="([^"]*)">Later events', text)[1]
-    assert revisions(as_viewer.get(html.unescape(later)).text) == [written[5], written[4]]
-
-
-@pytest.mark.also_on_etcd
-def test_watch_page_reads_each_range_once(as_viewer, store, prefix, monkeypatch) -> None:
-    calls = []
-    for name in ("newest_revision", "scan"):
-        original = getattr(Reader, name)
-        monkeypatch.setattr(
-            Reader,
-            name,
-            lambda *args, original=original, **more: calls.append(1) or original(*args, **more),
-        )
-    page(as_viewer, ("prefix", show(prefix + b"a")), ("prefix", show(prefix + b"b")))
-    assert len(calls) == 4
+def test_watch_page_has_the_rows_of_history(as_editor, store, prefix) -> None:
+    for value in (b"1", b"2"):
+        store.put_all({prefix + b"a": b"same", prefix + b"b": value})
+    history = as_editor.get("/c/one/history", {"prefix": show(prefix)})
+    watch = page(as_editor, prefix=show(prefix))
+    assert texts(watch, ".timeline > li") == texts(history, ".timeline > li")
 
 
 @pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
@@ -212,7 +181,6 @@ class WatchClient:
     """A test client for the watch WebSocket that behaves like the browser."""
 
     def __init__(self, session: str, *prefixes: bytes, **more: str) -> None:
-        more.setdefault("fold", "off")
         pairs = [("prefix", show(prefix)) for prefix in prefixes]
         self._socket = socket(session, pairs_url("/ws/c/one/watch", pairs + list(more.items())))
         self._ranges = [prefix_range(prefix) for prefix in prefixes]
@@ -223,7 +191,7 @@ class WatchClient:
         reconnect."""
         await self._socket.connect(timeout=SECONDS_MAX)
         page = Position(tuple(Cursor(keys, start) for keys in self._ranges), start)
-        await self.send({"page": pack(page), "had": had or None} | extra)
+        await self.send({"page": had or pack(page)} | extra)
         return self
 
     @property
@@ -273,7 +241,7 @@ async def test_watch_socket_sends_events_with_their_diffs(
     c = await sync_to_async(store.delete)(prefix)
     await watch.until(lambda w: len(w.revisions) == 3 and "<b>3</b> new events" in w.text)
     assert watch.revisions == [c, b, a]
-    assert '<div class="add">' in watch.text
+    assert "old → new" in texts(watch.text, ".what-changed")
     assert json.loads(watch.position)["at"][0][2] == str(c + 1)
     assert json.loads(watch.position)["counted"] == ["1", "1", "1"]
     assert "<b>1</b> created" in watch.text
@@ -317,30 +285,6 @@ async def test_connection_lost_during_a_pause_loses_no_event(server, store, pref
     again = await WatchClient(session, prefix).open(start, watch.position)
     await again.until(lambda w: len(w.revisions) == 3)
     assert again.revisions == written[::-1]
-    await again.close()
-
-
-@pytest.mark.also_on_etcd
-async def test_watch_with_changed_ranges_resumes_without_gaps_or_duplicates(
-    server, store, prefix
-) -> None:
-    """A widened range neither repeats nor misses events. A new range starts at the page's
-    revision."""
-    session, start = await viewer(server), await start_of(store)
-    a, b, c = (prefix + part for part in (b"a/1/", b"b/", b"a/2/"))
-    watch = await WatchClient(session, a, b).open(start)
-    written = [await sync_to_async(store.put)(key, b"1") for key in (a, b, c)]
-    await watch.until(lambda w: len(w.revisions) == 2)
-    assert sorted(watch.revisions) == written[:2]
-    await watch.close()
-    missed = await sync_to_async(store.put)(a, b"2")
-    page = await start_of(store)
-    again = await WatchClient(session, prefix + b"a/", prefix + b"n/").open(page, watch.position)
-    fresh = await sync_to_async(store.put)(prefix + b"n/", b"v")
-    await again.until(lambda w: fresh in w.revisions and missed in w.revisions)
-    assert written[0] not in again.revisions
-    assert again.revisions.count(missed) == 1
-    assert len(json.loads(again.position)["at"]) == 2
     await again.close()
 
 
@@ -389,14 +333,15 @@ async def test_compaction_during_a_reconnect_is_shown_as_a_gap(server, store, pr
 @pytest.mark.also_on_etcd
 async def test_burst_is_shown_whole_with_exact_times(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
-    watch = await WatchClient(session, prefix, fold="on").open(start)
+    watch = await WatchClient(session, prefix).open(start)
     await watch.until(lambda w: 'data-live="on"' in w.text)
     for batch in range(3):
         await sync_to_async(store.put_all)(
             {prefix + b"%d-%d" % (batch, n): b"" for n in range(100)}
         )
     await watch.until(lambda w: "<b>300</b> new events" in w.text)
-    assert watch.text.count('data-time="exact"') == 300
+    assert watch.text.count('data-time="exact"') == 3
+    assert texts(watch.text, "[data-fact=keys]") == ["100"] * 3
     await watch.close()
 
 
@@ -409,56 +354,31 @@ async def test_reconnect_after_a_long_time_skips_old_revisions(
     written = [await sync_to_async(store.put)(prefix, b"v") for _ in range(3)]
     watch = await WatchClient(session, prefix).open(start)
     await watch.until(lambda w: w.revisions)
-    assert watch.revisions == written[-1:] and "skipped" in states(watch.text)
+    assert watch.revisions == written[-1:] and "dropped" in states(watch.text)
     await watch.close()
 
 
-def test_repeated_changes_are_folded_unless_one_key_is_watched(as_viewer, store, prefix) -> None:
-    written = [store.put(prefix, b"%d" % number) for number in range(4)]
-    folded = page(as_viewer, prefix=show(prefix), fold="on")
-    assert texts(folded, "[data-fact=times]") == ["3 changes"]
-    assert revisions(page(as_viewer, key=show(prefix), fold="on").text) == written[::-1]
-
-
-async def test_live_row_keeps_earlier_fields_until_it_is_cleared(server, store, prefix) -> None:
-    async def lines_after(value: bytes) -> list[str]:
-        revision = await sync_to_async(store.put)(prefix, value)
-        while revision not in revisions(frame := await watch.frame()):
-            pass
-        return texts(frame, ".change-line > span")
-
-    await sync_to_async(store.put)(prefix, b"spec: 3\nstatus: {ready: 3}")
-    session = await viewer(server)
-    watch = await WatchClient(session, prefix, fold="on").open(await start_of(store))
-    await lines_after(b"spec: 5\nstatus: {ready: 3}")
-    lines = await lines_after(b"spec: 5\nstatus: {ready: 4}")
-    assert lines == ["spec: 3 → 5", "status.ready: 3 → 4"]
-    await watch.send({"clear": 1, "pause": True})
-    await watch.until(lambda w: "Paused" in w.text)
-    await watch.send({"pause": False})
-    assert await lines_after(b"spec: 5\nstatus: {ready: 5}") == ["status.ready: 4 → 5"]
-    await watch.close()
-
-
-async def test_row_is_not_continued_across_dropped_events(
-    server, store, prefix, monkeypatch
-) -> None:
-    monkeypatch.setattr(consumer, "ROWS_MAX", 1)
+async def test_field_filter_applies_to_the_socket(server, store, prefix) -> None:
     put = sync_to_async(store.put)
     await put(prefix, b"role: a\nbeat: 0")
-    session = await viewer(server)
-    watch = await WatchClient(session, prefix, fold="on").open(await start_of(store))
-    await put(prefix, b"role: b\nbeat: 0")
+    session, start = await viewer(server), await start_of(store)
+    watch = await WatchClient(session, prefix, hide_field="beat").open(start)
+    await put(prefix, b"role: a\nbeat: 1")
+    promoted = await put(prefix, b"role: b\nbeat: 2")
     await watch.until(lambda w: w.revisions)
-    await watch.send({"pause": True})
-    await watch.until(lambda w: "Paused" in w.text)
-    await put(prefix, b"role: c\nbeat: 0")
-    await put(prefix, b"role: c\nbeat: 1")
-    await watch.until(lambda w: "<b>2</b> waiting" in w.text)
-    await watch.send({"pause": False})
-    while "too-fast" not in states(frame := await watch.frame()):
-        pass
-    assert texts(frame, ".change-line > span") == ["beat: 0 → 1"]
+    assert watch.revisions == [promoted]
+    assert "Restore" not in watch.text
+    await watch.close()
+
+
+async def test_partly_dropped_revision_is_marked(server, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(consumer, "ROWS_MAX", 2)
+    revision = await sync_to_async(store.put_all)({prefix + b"%d" % n: b"" for n in range(3)})
+    watch = await WatchClient(await viewer(server), prefix).open(revision)
+    await watch.until(lambda w: w.revisions)
+    assert texts(watch.text, ".change-title")[0].startswith("At least 2 keys")
+    [link] = select(watch.text, "#watch-dropped a")
+    assert link["href"].endswith(f"?prefix={show(prefix)}&since={revision}&until={revision}")
     await watch.close()
 
 
@@ -477,7 +397,7 @@ async def test_paused_watch_buffers_events(server, store, prefix) -> None:
 async def test_slow_browser_receives_one_frame_at_a_time(
     server, store, prefix, monkeypatch
 ) -> None:
-    """No frame is sent before the ack. The next one has the newest events and counts the rest."""
+    """No frame is sent before the ack. The next has the newest events and announces the rest."""
     monkeypatch.setattr(consumer, "ROWS_MAX", 10)
     feeds: list[Feed] = []
     original_feed = Reader.feed
@@ -497,7 +417,7 @@ async def test_slow_browser_receives_one_frame_at_a_time(
     await watch.send({"ack": 1})
     await watch.until(lambda w: written[-1] in w.revisions)
     assert len(watch.revisions) < 50
-    assert "too-fast" in states(watch.text)
+    assert "dropped" in states(watch.text)
     await watch.close()
 
 
@@ -666,11 +586,7 @@ def test_event_buffer_returns_a_late_event_in_the_next_batch() -> None:
     assert [kept.revision for kept in feed.take().events] == [3]
 
 
-def test_event_buffer_drops_duplicate_and_filtered_events() -> None:
-    feed = feed_with(
-        event(2), event(3), is_new=lambda key, revision: revision > 2, wants=lambda key: True
-    )
-    assert [kept.revision for kept in feed.take().events] == [3]
+def test_event_buffer_drops_filtered_events() -> None:
     feed = feed_with(event(2), event(3), wants=lambda key: False)
     assert feed.take().total.events == 0
     assert feed.filtered_out == 2
