@@ -15,7 +15,8 @@ from functools import partial
 from console.cluster_api import Compacted, Reader
 from console.cluster_api.events import BYTES_MAX
 from console.domain.history.changes import COMPARED_BYTES_MAX
-from console.domain.history.timeline import TimelineEntry, entries_of
+from console.domain.history.counts import ChangeCount
+from console.domain.history.timeline import EVENT_BYTES, TimelineEntry, entries_of
 from console.domain.records import Event, Key
 from kvserver.admin.history.changes import Window, WindowTooLarge, replay_backwards
 from kvserver.client.key_ranges import KeyRange
@@ -49,6 +50,32 @@ def windows(
         yield window
         if time.monotonic() > deadline:
             return
+
+
+def count_changes(
+    reader: Reader, keys: KeyRange, *, first: int, last: int
+) -> tuple[list[ChangeCount], int]:
+    """Count each key's changes, from revision `last` back to `first`, reading at most BYTES_MAX.
+    Also return the oldest revision that was counted. Raises `ClusterError` if a read fails."""
+    left_bytes = BYTES_MAX
+
+    def collect(start: int, events: Iterator[Event]) -> tuple[int, list[tuple[bytes, int]]]:
+        nonlocal left_bytes
+        changes = []
+        for event in events:
+            left_bytes -= EVENT_BYTES + len(event.key) + event.size_bytes
+            if left_bytes < 0:
+                raise WindowTooLarge
+            changes.append((event.key, event.revision))
+        return start, changes
+
+    counts: dict[bytes, ChangeCount] = {}
+    oldest = last + 1
+    for window in replay_backwards(partial(_replay, reader, keys), collect, first=first, last=last):
+        oldest = window.start
+        for key, revision in window.entries:
+            counts.setdefault(key, ChangeCount(key)).add(1, revision)
+    return list(counts.values()), oldest
 
 
 def _replay(reader: Reader, keys: KeyRange, start: int, until: int) -> Iterator[Event]:

@@ -19,6 +19,8 @@ AREAS: dict[str, tuple[str, ...]] = {
         "A row is one revision. Restore previous undoes it after a preview, and leaves keys alone "
         "that have changed again. To find a rare change of a busy key, show only that key and "
         "hide the fields that change all the time.",
+        "The list next to the log counts the recent changes by folder or key. Click a name to show "
+        "only its changes, or hide it.",
         "Every revision field also takes a time, such as yesterday 18:20 or 10 min ago. Keydeck "
         "records the time of each revision. For etcd, the console notes the revision about every "
         "ten seconds while it runs, and says if it can't tell the exact one.",

@@ -81,6 +81,7 @@ def _follow_tutorial(page: Page, directory: Path) -> None:
     _save(page, directory / "tutorial-key.png")
     _choose(page, "History")
     expect(page.get_by_role("link", name="Restore previous").first).to_be_visible()
+    expect(page.locator("#counts li").first).to_be_visible()
     _save(page, directory / "tutorial-history.png")
 
 
@@ -155,7 +156,8 @@ def _show_key_and_history(tab: Visit, directory: Path) -> None:
     _save(page, directory / "console-history.png", width=1400)
     _choose(page, "History")
     expect(page.get_by_role("link", name="Restore previous").first).to_be_visible()
-    _save(page, directory / "history.png", height=620)
+    expect(page.locator("#counts li").first).to_be_visible()
+    _save(page, directory / "history.png", width=1400, height=680)
 
 
 def _create_free_pages() -> None:

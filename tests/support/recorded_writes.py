@@ -14,6 +14,7 @@ from __future__ import annotations
 import base64
 import json
 import lzma
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from kvserver.client import Client
 RECORDING = Path(__file__).parents[1] / "fixtures" / "recorded-writes.jsonl.xz"
 IDLE_SECONDS = 20
 LEASE_SECONDS = 3600
+NODE_HEARTBEAT_SECONDS = 10
 DEPLOYMENT = b"/registry/deployments/default/shop"
 PATRONI_CONFIG = b"/service/pg/config"
 
@@ -59,3 +61,14 @@ def replay(client: Client, prefix: bytes = b"/", idle_seconds: int = IDLE_SECOND
             client.delete(key)
         else:
             client.put(key, write.value, lease=lease if write.has_lease else 0)
+
+
+def write_node_heartbeats(client: Client, nodes: int, seconds: int, prefix: bytes = b"/") -> None:
+    """Renew the Leases of Kubernetes nodes as often as they do in `seconds`, without pauses. The
+    values are those of the controller manager's recorded Lease."""
+    writes = recorded_writes()
+    values = [write.value for write in writes if write.key.endswith(b"/kube-controller-manager")]
+    keys = [prefix + b"registry/leases/kube-node-lease/node-%d" % node for node in range(nodes)]
+    with ThreadPoolExecutor(16) as pool:
+        for beat in range(seconds // NODE_HEARTBEAT_SECONDS):
+            list(pool.map(client.put, keys, [values[beat % len(values)]] * nodes))

@@ -9,10 +9,13 @@ from typing import Any
 from django.utils.timezone import now
 
 from console.audit_log import etcdctl_for
-from console.cluster_api.timeline import windows
+from console.cluster_api.timeline import count_changes, windows
+from console.domain.history.counts import ENTRIES_MAX, ChangeCount, by_folder
 from console.domain.history.timeline import TimelineEntry
 from console.domain.history.versions import window
 from console.domain.records import Event
+from console.domain.transfer.prefixes import common_folder
+from console.monitoring.authors import changes_of
 from console.monitoring.time_lookup import revision_bounds
 from console.pages.history.older import older_search, query_pairs, wants_older_history
 from console.web.access import ConsoleRequest
@@ -24,6 +27,8 @@ from kvserver.admin.history.replay_limit import REVISION_LIMITS
 from kvserver.client.key_ranges import KeyRange
 
 FIRST_WRITE_REVISION = 2
+COUNTED_REVISIONS_MAX = 20_000
+COUNTS_LISTED_MAX = 200
 PERIODS = (
     ("", "All"),
     ("1 hour ago", "1 hour"),
@@ -55,6 +60,27 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
             (label, pairs_url(request.path, [*params_without_period, ("since", text)]), text)
             for text, label in PERIODS
         ],
+    }
+
+
+def change_counts(request: ConsoleRequest, keys: KeyRange) -> dict[str, Any]:
+    """Return the context of history/_counts.html, which says where the recent changes are."""
+    change_filter = ChangeFilter.of(request.GET)
+    counts, span = Search(request, keys, 0).count()
+    entries = by_folder([count for count in counts if change_filter.shows(count.path)])
+    listed = entries[:COUNTS_LISTED_MAX]
+    times = changes_of(request.cluster, [span.start, *(entry.last_revision for entry in listed)])
+    timed = [(entry, times[entry.last_revision]) for entry in listed]
+    folder = common_folder(*(entry.path for entry in entries)) if entries else b""
+    return {
+        "counts": timed[:ENTRIES_MAX],
+        "more_counts": timed[ENTRIES_MAX:],
+        "unlisted": len(entries) - len(listed),
+        "folder": b"" if folder == b"/" else folder,
+        "span": span,
+        "span_start": times[span.start],
+        "filter_url": filter_url(request.path, query_pairs(request, "show")),
+        "only_url": filter_url(request.path, query_pairs(request, "show", "prefix")),
     }
 
 
@@ -98,6 +124,13 @@ class Search:
             self.unread = part.start - 1
             self._size = part.next_size
             yield part.entries
+
+    def count(self) -> tuple[list[ChangeCount], range]:
+        """Count the recent changes of each key. Also return the revisions that were counted."""
+        last = self._last
+        first = max(self._first, self._recent_start, last - COUNTED_REVISIONS_MAX + 1)
+        counts, oldest = count_changes(self._request.reader, self._keys, first=first, last=last)
+        return counts, range(oldest, last + 1)
 
     def context(self, *, has_found: bool) -> dict[str, Any]:
         """Return the template context that says what was searched, and how to continue. `has_found`

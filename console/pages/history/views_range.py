@@ -24,7 +24,7 @@ from console.domain.values.diff import Diff
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.history.older import older_search, replay_from
-from console.pages.history.timeline import BadFilter, Search, timeline
+from console.pages.history.timeline import BadFilter, Search, change_counts, timeline
 from console.web.access import ConsoleRequest, allow
 from console.web.change_rows import rows_of
 from console.web.errors import attempt, cluster_error, plain
@@ -58,6 +58,8 @@ def history(request: ConsoleRequest) -> HttpResponse:
     page |= {"prefix": prefix, "only_key": key, "range": keys}
     if request.htmx.target == "last-deletions":
         return _last_deletions(request, keys)
+    if request.GET.get("show") == "counts":
+        return _counts(request, keys)
     read = _deleted_keys_context if shows == "deleted" else timeline
     try:
         sampler.check_quorum(request.cluster)
@@ -72,6 +74,15 @@ def history(request: ConsoleRequest) -> HttpResponse:
         error_context = {name: page[name] for name in ("section", "crumbs")}
         return cluster_error(request, error, operation, **error_context)
     return render(request, "history/range.html", page | context)
+
+
+def _counts(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
+    """Render the list next to the log. An error is shown inside it, so that the log stays."""
+    try:
+        context = change_counts(request, keys)
+    except ClusterError as error:
+        context = {"error": error}
+    return render(request, "history/_counts.html", context)
 
 
 def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:

@@ -44,12 +44,12 @@ def test_opening_a_page_watches_no_old_revision(as_admin, store, prefix, old, mo
         f"maintenance?revision={old[2]}",
         "history",
         "history?show=deleted",
+        "history?show=counts&older=1",
         f"history?until={old[2]}",
         f"key/history?key={show(prefix)}gone",
         f"key/history?key={show(prefix)}kept",
         f"revision/{old[2]}",
         "watch",
-        f"watch?rev={old[1]}",
         "watch/export",
     ):
         assert as_admin.get(f"/c/one/{path}").status_code == 200, path

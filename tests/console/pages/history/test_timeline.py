@@ -25,6 +25,7 @@ from tests.console.support.pages import (
 )
 from tests.console.support.previews import apply, effect, follow, press
 from tests.console.support.store import CALL_SECONDS_MAX, Store
+from tests.support.recorded_writes import replay, write_node_heartbeats
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -44,6 +45,12 @@ def click(browser, page, text: str) -> str:
     """Follow the first link with this text."""
     link = select(page, "a")[texts(page, "a").index(text)]
     return browser.get(link["href"]).text
+
+
+def counts_of(browser, page) -> str:
+    """Load the list next to the log."""
+    [lazy] = select(page, "#counts")
+    return browser.get(lazy["hx-get"]).text
 
 
 def send(store: Store, *operations: Put | Delete) -> int:
@@ -185,6 +192,50 @@ def test_transaction_shows_the_changed_key_and_links_to_the_rest(as_viewer, stor
         click(as_viewer, page, "8 more keys with the same value as before"), ".change h2 a"
     )
     assert (keys[0], len(keys)) == (show(prefix + b"7"), 9)
+
+
+def test_counts_name_their_span_and_show_or_hide_an_entry(as_viewer, store, prefix) -> None:
+    edited = store.put(prefix + b"config", b"v")
+    nodes = {prefix + b"nodes/%d" % number: b"" for number in range(20)}
+    beats = [store.put_all(nodes) for _ in range(2)]
+    counts = counts_of(as_viewer, history(as_viewer, prefix, since=edited))
+    assert fact(counts, "span").startswith(f"Revisions {edited} to {beats[1]}")
+    assert (texts(counts, "li b"), revisions(counts)) == (["40", "1"], [beats[1], edited])
+    assert revisions(click(as_viewer, counts, "nodes/")) == beats[::-1]
+    page = click(as_viewer, counts, "Hide")
+    assert revisions(page) == revisions(counts_of(as_viewer, page)) == [edited]
+
+
+def test_counts_stop_at_their_size_limit(as_viewer, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(timeline, "BYTES_MAX", 1000)
+    monkeypatch.setattr(changes, "FIRST_WINDOW_REVISIONS", 1)
+    store.put(prefix, bytes(1000))
+    last = store.put(prefix, b"")
+    counts = history(as_viewer, prefix, show="counts")
+    assert fact(counts, "span").startswith(f"Revisions {last} to {last}")
+    assert texts(counts, "li b") == ["1"]
+
+
+@pytest.mark.integration
+def test_recorded_edits_are_found_in_two_clicks_among_heartbeats(as_viewer, store, prefix) -> None:
+    def lines_after(*links: str) -> set[str]:
+        page = history(as_viewer, prefix)
+        for link in links:
+            page = click(as_viewer, counts_of(as_viewer, page), link)
+        return set(texts(page, ".change-line"))
+
+    replay(store.client, prefix, idle_seconds=300)
+    write_node_heartbeats(store.client, nodes=100, seconds=300, prefix=prefix)
+    assert lines_after("registry/deployments/") >= {
+        "spec.replicas: 3 → 5",
+        'spec.template.spec.containers[shop].image: "shop:1.4" → "shop:1.5"',
+        'spec.template.spec.containers[shop].env[LOG_LEVEL].value: "info" → "debug"',
+    }
+    assert lines_after("service/pg/", "config") >= {
+        'postgresql.parameters.work_mem: "4MB" → "64MB"',
+        "ttl: 30 → 60",
+    }
+    store.compact(store.revision())  # later tests on this member needn't search these revisions
 
 
 def test_deletion_mentions_a_lease_only_if_the_key_had_one(as_viewer, store, prefix) -> None:

@@ -280,6 +280,7 @@ def test_pages_show_the_ranges_of_a_limited_user(bea: Browser, root: Store) -> N
     for address, expected in {
         url("key_search", q="s"): both,
         url("history"): both,
+        url("history", show="counts", since=revision): both,
         reverse("revision", args=["one", revision]): both,
         url("watch"): both,
         url("palette_keys", q="/"): both,
