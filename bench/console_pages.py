@@ -3,6 +3,8 @@
 It gives a member a large folder and a long history, and opens every page and tab that links lead to
 in Chromium. The pages that read the history are opened again after large transactions, and after
 large values. The exit status is 1 if a page adds more than the limit to the slowest put.
+
+It also measures the console's processor time for History's first page, which has its own limit.
 """
 
 from __future__ import annotations
@@ -24,11 +26,14 @@ from bench.clients import KEY, connect, fill, repeating
 from bench.clusters import running_cluster
 from kvserver.client import Client, Put
 from tests.console.support import shapes
+from tests.console.support.admin_session import AdminSession
 from tests.console.support.browser import running_chromium, visit
 from tests.console.support.serving import ServeProcess, console_for
-from tests.support.members.servers import ETCD, KEYDECK
+from tests.support.members.servers import ETCD, KEYDECK, cpu_seconds
+from tests.support.recorded_writes import recorded_writes, replay, write_node_heartbeats
 
 LIMIT_MS = 100
+PROCESSOR_SECONDS_MAX = 0.5
 WRITERS = 32
 CLUSTER = "/c/local"
 FIRST_PAGES = (
@@ -145,6 +150,53 @@ def measure(
                 yield f"{CLUSTER}{path} after {label}", closed_ms, open_ms
 
 
+def write_patroni(client: Client, hours: float) -> None:
+    writes = recorded_writes(idle_seconds=int(hours * 3600))
+    for write in writes:
+        if write.key.startswith(b"/service/") and not write.is_delete:
+            client.put(write.key, write.value)
+
+
+def write_nodes(client: Client, nodes: int) -> None:
+    replay(client)
+    write_node_heartbeats(client, nodes, seconds=300)
+
+
+def _processor_seconds(console: ServeProcess, admin: AdminSession, path: str) -> float:
+    """The console's processor time for the slowest of three requests."""
+    stat = Path(f"/proc/{console.console_pid()}/stat")
+    costs = []
+    for _ in range(3):
+        before = cpu_seconds(stat)
+        admin.page(path)
+        costs.append(cpu_seconds(stat) - before)
+    return max(costs)
+
+
+def measure_history(kind: str, options: argparse.Namespace) -> float:
+    """Print the processor time of History after heartbeats, and return the first page's highest."""
+    worst_seconds = 0.0
+    print(f"\n| processor time of History, {kind} | first page | counts |\n|---|---:|---:|")
+    with (
+        tempfile.TemporaryDirectory(prefix="keydeck-console-") as name,
+        running_cluster(kind, Path(name) / kind, 1, has_tls=False) as cluster,
+        connect(cluster.members[0]) as client,
+        console_for(cluster.members, Path(name)) as console,
+        AdminSession(console) as admin,
+    ):
+        admin.page("/history")  # loads the templates
+        for label, write in (
+            (f"{options.hours:g} hours of Patroni", partial(write_patroni, client, options.hours)),
+            (f"then {options.nodes} nodes", partial(write_nodes, client, options.nodes)),
+        ):
+            write()
+            page_seconds = _processor_seconds(console, admin, "/history")
+            counts_seconds = _processor_seconds(console, admin, "/history?show=counts")
+            print(f"| {label} | {page_seconds:.2f} s | {counts_seconds:.2f} s |", flush=True)
+            worst_seconds = max(worst_seconds, page_seconds)
+    return worst_seconds
+
+
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.console_pages", description=__doc__)
     parser.add_argument("--keys", type=int, default=100_000)
@@ -154,9 +206,18 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--history-only", action="store_true", help="skip the other pages")
     parser.add_argument("--seconds", type=float, default=6, help="how long a page stays open")
     parser.add_argument("--only", choices=(ETCD, KEYDECK))
+    parser.add_argument("--hours", type=float, default=12, help="of Patroni's heartbeats")
+    parser.add_argument("--nodes", type=int, default=100, help="with five minutes of heartbeats")
+    parser.add_argument("--processor-only", action="store_true", help="skip the delays of puts")
     options = parser.parse_args(argv)
+    kinds = [options.only] if options.only else [ETCD, KEYDECK]
+    seconds = max(measure_history(kind, options) for kind in kinds)
+    print(f"\nThe first page took {seconds:.2f} s; the limit is {PROCESSOR_SECONDS_MAX} s.")
+    is_slow = seconds > PROCESSOR_SECONDS_MAX
+    if options.processor_only:
+        return int(is_slow)
     worst_ms = 0.0
-    for kind in [options.only] if options.only else [ETCD, KEYDECK]:
+    for kind in kinds:
         with (
             tempfile.TemporaryDirectory(prefix="keydeck-console-") as name,
             running_cluster(kind, Path(name) / kind, 1, has_tls=False) as cluster,
@@ -169,7 +230,7 @@ def main(argv: list[str]) -> int:
                     print(f"| {path} | {closed_ms:.0f} ms | {open_ms:.0f} ms |", flush=True)
                     worst_ms = max(worst_ms, open_ms - closed_ms)
     print(f"\nA page added at most {worst_ms:.0f} ms; the limit is {LIMIT_MS} ms.")
-    return int(worst_ms > LIMIT_MS)
+    return int(is_slow or worst_ms > LIMIT_MS)
 
 
 if __name__ == "__main__":

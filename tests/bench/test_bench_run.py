@@ -45,8 +45,11 @@ def test_console_benchmark_follows_links_to_pages_and_tabs(
             "--revisions=100",
             "--transactions=2",
             "--values=1",
+            "--hours=0",
+            "--nodes=1",
             "--seconds=0",
         ]
     )
     table = capsys.readouterr().out
     assert "/leases |" in table and "show=deleted |" in table
+    assert "hours of Patroni |" in table
