@@ -8,7 +8,8 @@ only recent revisions. The search of the older history starts:
 - on Keydeck, also automatically if the first page is empty.
 
 Each request searches for a few seconds, and the browser sends requests until a change is found.
-Leaving the page therefore ends the search."""
+Leaving the page therefore ends the search. On etcd, a request reaches at most twice as far back as
+the search already has, because etcd reads all later revisions for each replay."""
 
 from __future__ import annotations
 
@@ -39,9 +40,13 @@ def wants_older_history(request: ConsoleRequest) -> bool:
     return "older" in request.GET
 
 
-def replay_from(request: ConsoleRequest, newest: int, compacted: int) -> int:
-    """The oldest revision that this request may replay."""
-    return 1 if wants_older_history(request) else request.reader.recent_start(newest, compacted)
+def replay_from(request: ConsoleRequest, recent_start: int, newest: int, until: int) -> int:
+    """The oldest revision that this request may replay, if it searches backwards from `until`.
+    `recent_start` is the oldest revision whose replay doesn't delay writes; on Keydeck, it is 1."""
+    if not wants_older_history(request):
+        return recent_start
+    step = max(1, newest - until)
+    return min(recent_start, until - step + 1)
 
 
 def query_pairs(request: ConsoleRequest, *without: str) -> Pairs:

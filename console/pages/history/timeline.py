@@ -17,7 +17,7 @@ from console.domain.records import Event
 from console.domain.transfer.prefixes import common_folder
 from console.monitoring.authors import changes_of
 from console.monitoring.time_lookup import revision_bounds
-from console.pages.history.older import older_search, query_pairs, wants_older_history
+from console.pages.history.older import older_search, query_pairs, replay_from
 from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter, active_filters, filter_url
 from console.web.change_rows import read_page
@@ -112,11 +112,8 @@ class Search:
 
     def batches(self, shows: Callable[[Event], bool] = bool) -> Iterator[list[TimelineEntry]]:
         """Yield the entries for the events that `shows` accepts, newest first."""
-        first = (
-            self._first
-            if wants_older_history(self._request)
-            else max(self._first, self._recent_start)
-        )
+        oldest = replay_from(self._request, self._recent_start, self.newest, self._last)
+        first = max(self._first, oldest)
         reader = self._request.reader
         for part in windows(
             reader, self._keys, first=first, last=self._last, size=self._size, shows=shows

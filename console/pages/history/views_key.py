@@ -23,7 +23,7 @@ from kvserver.client.key_ranges import one_key
 
 SEARCH_REVISIONS_MIN = 50_000
 """To find out when a key was deleted, the page must search past events. The first request searches
-at most this many revisions. Each request for older history searches at least this many."""
+at most this many revisions. On Keydeck, each later request searches at least this many."""
 
 
 @allow(Role.VIEWER)
@@ -48,11 +48,13 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     compacted = request.reader.compacted(one_key(name), newest)
     position = number_of(request.GET.get("at", ""))
     until = min(position or newest, newest)
-    start = max(replay_from(request, newest, compacted), newest - SEARCH_REVISIONS_MIN)
+    start = newest - SEARCH_REVISIONS_MIN
     if wants_older_history(request):
         # Search as many revisions as all earlier requests together.
         already_searched = newest - until
         start = until - max(SEARCH_REVISIONS_MIN, already_searched)
+    recent_start = request.reader.recent_start(newest, compacted)
+    start = max(start, replay_from(request, recent_start, newest, until))
     page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)
     context: dict[str, Any] = {
         "found": current,

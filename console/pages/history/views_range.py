@@ -23,7 +23,7 @@ from console.domain.roles import Role
 from console.domain.values.diff import Diff
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.history.older import older_search, replay_from
+from console.pages.history.older import older_search, wants_older_history
 from console.pages.history.timeline import BadFilter, Search, change_counts, timeline
 from console.web.access import ConsoleRequest, allow
 from console.web.change_rows import rows_of
@@ -168,7 +168,10 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         newest, compacted = request.reader.retained(EVERYTHING)
         is_retained = compacted < revision <= newest
         replayed = None
-        if is_retained and revision >= replay_from(request, newest, compacted):
+        if is_retained and (
+            wants_older_history(request)
+            or revision >= request.reader.recent_start(newest, compacted)
+        ):
             replayed = request.reader.history(EVERYTHING, start=revision, until=revision)
         elif is_retained:
             page["older"] = older_search(request, revision, newest, compacted, has_found=False)

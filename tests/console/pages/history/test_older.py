@@ -86,16 +86,21 @@ def test_old_versions_of_an_existing_key_need_no_search(as_viewer, prefix, old) 
 @pytest.mark.parametrize(
     ("path", "found"),
     [
-        ("history?prefix={}", [3, 2, 1, 0]),
+        ("history?prefix={}", [3, 2]),
         ("history?prefix={}&show=deleted", [1]),
         ("key/history?key={}gone", [1, 0]),
     ],
 )
 @pytest.mark.only_on_etcd
-def test_button_finds_old_changes(as_viewer, prefix, old, path, found) -> None:
+def test_search_doubles_its_reach_and_stops_at_a_find(as_viewer, prefix, old, path, found) -> None:
     page = as_viewer.get("/c/one/" + path.format(show(prefix)))
     assert not revisions(page.text) and "older" in states(page)
-    assert revisions(search(as_viewer, page).text) == [old[index] for index in found]
+    page = search(as_viewer, page)
+    assert select(page, "form.costly [name=at]")[0]["value"] == str(old[1])  # 2 revisions, then 4
+    if "searching" in states(page):
+        page = search(as_viewer, page)
+    assert revisions(page.text) == [old[index] for index in found]
+    assert "searching" not in states(page)
 
 
 @pytest.mark.only_on_etcd
