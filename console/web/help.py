@@ -216,8 +216,8 @@ PAGES: dict[str, tuple[str, ...]] = {
         "show whether its cause is gone.",
     ),
     "sizes": (
-        "The space used by current keys and old versions, by prefix. Each finding links to the "
-        "page that helps.",
+        "The space used by current keys and, on Keydeck, by old versions. Each finding links to "
+        "the page that helps.",
     ),
     "snapshots": (
         "A snapshot is a copy of all keys in one file. Saved snapshots are read again and "

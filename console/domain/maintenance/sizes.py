@@ -139,7 +139,7 @@ def _largest_prefix_findings(groups: Sequence[tuple[bytes, PrefixUsage]]) -> lis
     percent = 100 * usage.all_bytes // overall.all_bytes
     if percent < LARGEST_PERCENT_MIN:
         return []
-    description = f"has {percent} % of the data, in {usage.live_keys} keys."
+    description = f"has {percent} % of the scanned data, in {usage.live_keys} keys."
     return [Finding("warn", description, "keys", prefix)]
 
 

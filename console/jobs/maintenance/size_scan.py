@@ -2,7 +2,10 @@
 compaction would free.
 
 The job reads all current (live) keys, and then replays the history since the last compaction. It
-stores the sums for each prefix as `PrefixSize` rows."""
+stores the sums for each prefix as `PrefixSize` rows.
+
+On etcd, it reads only the current keys. For each part of a replay, etcd would read all later
+revisions again while writes wait."""
 
 from __future__ import annotations
 
@@ -62,13 +65,11 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
     )
 
 
-def stages() -> list[JobStep]:
-    return [
-        stage("Database files", "files"),
-        stage("Live keys", "live"),
-        stage("Retained history", "history"),
-        stage("Leases", "leases"),
-    ]
+def stages(*, has_history: bool = True) -> list[JobStep]:
+    steps = [stage("Database files", "files"), stage("Live keys", "live")]
+    if has_history:
+        steps.append(stage("Retained history", "history"))
+    return [*steps, stage("Leases", "leases")]
 
 
 class SizeScan(Worker):
@@ -87,17 +88,17 @@ class SizeScan(Worker):
         return ""
 
     def _run_stages(self) -> None:
-        handlers = (
-            self._read_file_sizes,
-            self._scan_live_keys,
-            self._scan_history,
-            self._count_leases,
-        )
-        for step, handler in zip(self.job.steps, handlers, strict=True):
+        handlers = {
+            "files": self._read_file_sizes,
+            "live": self._scan_live_keys,
+            "history": self._scan_history,
+            "leases": self._count_leases,
+        }
+        for step in self.job.steps:
             self.check_allowed()
             self.begin(step)
             try:
-                handler(step)
+                handlers[step["id"]](step)
             except ClusterError as error:
                 step["detail"] = error.message
                 raise Stopped(f"{step['member']} could not be read.") from None

@@ -76,6 +76,8 @@ class Usage:
     retained: RetainedHistory | None = None
     unknown_because: str = ""
     reclaim: Reclaim | None = None
+    can_measure: bool = False
+    """Whether the history can be measured without delaying writes. That is false on etcd."""
 
     @classmethod
     def read(cls, request: ConsoleRequest) -> Usage:
@@ -87,7 +89,10 @@ class Usage:
         try:
             newest, compacted = request.reader.retained(EVERYTHING)
             retained = RetainedHistory(compacted, newest)
-            return cls(poll, quotas, retained, reclaim=_measured_history(request, retained))
+            if request.reader.replay_delays_writes():
+                return cls(poll, quotas, retained)
+            reclaim = _measured_history(request, retained)
+            return cls(poll, quotas, retained, reclaim=reclaim, can_measure=True)
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
@@ -253,7 +258,7 @@ class SpacePlan:
     def should_measure(self) -> bool:
         """Whether measuring the history is a better next step than this plan."""
         usage = self.usage
-        if usage.retained is None or usage.fullest is None or usage.is_all_measured:
+        if not usage.can_measure or usage.fullest is None or usage.is_all_measured:
             return False
         if self.revision:
             return not self.is_gain_known

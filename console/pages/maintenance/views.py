@@ -41,7 +41,7 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
     context |= {
         "form": form,
         "plan": plan,
-        "may_measure": sees_all_results(request.cluster, request.user),
+        "may_measure": usage.can_measure and sees_all_results(request.cluster, request.user),
         "suggestions": _suggestions(request, usage),
         "confirm_url": page_url(request.cluster, "free_space", **dict(form.confirmed_values())),
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table"),

@@ -74,8 +74,9 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
 
 def _start_scan(request: ConsoleRequest) -> HttpResponse:
     result = {"is_for_compaction": ScanForm.posted(request).cleaned_or_raise()["for_compaction"]}
+    steps = stages(has_history=not request.reader.replay_delays_writes())
     try:
-        job = worker.create(request, Job.Kind.SIZES, stages(), result=result)
+        job = worker.create(request, Job.Kind.SIZES, steps, result=result)
     except worker.Busy:
         text = "Wait for it to finish. You can follow its progress under Maintenance."
         return plain(request, "A scan is already running", text, 409)
@@ -87,7 +88,9 @@ def _start_scan(request: ConsoleRequest) -> HttpResponse:
 def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     depth = _requested_depth(request, scan.result.get("depth", DEPTH_MAX))
     sort = request.GET.get("sort", "all")
-    sort = sort if sort in SORTS else "all"
+    has_history = any(step["id"] == "history" for step in scan.steps)
+    sorts = SORTS if has_history else {name: SORTS[name] for name in ("all", "keys")}
+    sort = sort if sort in sorts else "all"
     groups = usage_by_prefix(scan, depth)
     _, sort_key = SORTS[sort]
     sorted_groups = largest(groups, sort_key, len(groups))
@@ -108,6 +111,7 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
         ],
         "left_out": max(0, len(sorted_groups) - GROUPS_SHOWN),
         "overall": overall,
+        "has_history": has_history,
         "findings": [
             (finding, _action_link(request, finding.action, finding.prefix))
             for finding in findings(files, groups_by_size, max(0, newest - compacted))
@@ -119,7 +123,7 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
         ],
         "sort": sort,
         "sorts": [
-            (name, label, _page_url(request, depth, name)) for name, (label, _) in SORTS.items()
+            (name, label, _page_url(request, depth, name)) for name, (label, _) in sorts.items()
         ],
         "is_part": scan.state != Job.State.DONE or read_to < newest,
         "window": max(0, read_to - compacted),

@@ -131,11 +131,10 @@ def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp
         assert "HX-Redirect" not in browser.get(live["hx-get"])
 
 
-@pytest.mark.parametrize("kind", kinds())
 @pytest.mark.integration
-def test_measured_gain_is_close_to_what_a_compaction_frees(db, kind, tmp_path) -> None:
+def test_measured_gain_is_close_to_what_a_compaction_frees(db, tmp_path) -> None:
     """A few keys have most of the current bytes, and one has all of the history."""
-    with running_cluster(kind, tmp_path) as [server], closing(server.client()) as client:
+    with running_cluster(KEYDECK, tmp_path) as [server], closing(server.client()) as client:
         store = Store(client)
         for batch in range(200):
             store.put_all({b"/devices/%d-%d" % (batch, n): bytes(300) for n in range(20)})
@@ -156,7 +155,6 @@ def test_measured_gain_is_close_to_what_a_compaction_frees(db, kind, tmp_path) -
             assert freed_bytes == pytest.approx(before - in_use_bytes(), rel=0.1)
 
 
-@pytest.mark.also_on_etcd
 def test_gain_is_shown_only_for_the_history_that_was_measured(as_operator, store, prefix) -> None:
     def is_shown(revision: int) -> bool:
         page = confirmation(as_operator, revision=revision, defragment="on")
@@ -185,22 +183,21 @@ def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator
     assert not Job.objects.exists()
 
 
-@pytest.mark.parametrize("kind", kinds())
 @pytest.mark.integration
 def test_database_full_of_current_values_is_not_compacted_before_keys_are_deleted(
-    db, kind: str, tmp_path: Path, monkeypatch
+    db, tmp_path: Path, monkeypatch
 ) -> None:
     """The quota is missing from the status, as it is before etcd 3.6."""
     monkeypatch.setattr(
         observer, "MemberStatus", lambda **fields: MemberStatus(**fields | {"db_quota_bytes": 0})
     )
-    with running_cluster(kind, tmp_path) as [server]:
+    with running_cluster(KEYDECK, tmp_path) as [server]:
         # Filling up to the quota would leave free pages, whose number depends on timing.
         with closing(server.client()) as client:
             for number in range(220):
                 Store(client).put(b"/blob/%d" % number, VALUE)
         server.terminate()
-        server.flags = [*server.flags, *manual(kind)]
+        server.flags = [*server.flags, *manual(KEYDECK)]
         server.start()
         fill(server)
         browser = operator_of(server)
@@ -238,8 +235,12 @@ def test_full_database_with_a_member_down_accepts_writes_again(
         servers[2].kill()
         browser = operator_of(*servers)
         assert len(texts(browser.get(PAGE), "#databases > li")) == 3
-        measure(browser)
-        page = confirmation(browser)
+        if kind == KEYDECK:
+            measure(browser)
+            page = confirmation(browser)
+        else:
+            _, newest = browser.get(PAGE).context["suggestions"][-1]
+            page = confirmation(browser, defragment="on", revision=newest)
         effect = "keeps-serving" if kind == KEYDECK else "stops-writes"
         assert {"left-out", effect, "disarms"} <= set(states(page))
         assert len(texts(page, ".points li")) <= 3

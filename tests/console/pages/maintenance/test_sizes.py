@@ -319,7 +319,21 @@ def test_results_of_old_size_analyses_are_deleted(cluster, olga) -> None:
     assert kept == {job.pk for job in scans[2:]}
 
 
-@pytest.mark.also_on_etcd
+@pytest.mark.only_on_etcd
+def test_size_analysis_of_etcd_reads_no_history(cluster, olga, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
+    monkeypatch.delattr(Reader, "scan")
+    store.put(prefix + b"key", b"v")
+    browser = browser_of(olga)
+    browser.post(reverse("sizes", args=["one"]))
+    assert Job.objects.get().state == "done"
+    page = browser.get(reverse("sizes", args=["one"]))
+    assert "not-measured" in states(page) and "partly-scanned" not in states(page)
+    assert cell(page.text, "Live") and not cell(page.text, "History")
+    page = browser.get(reverse("maintenance", args=["one"]), {"revision": store.revision()})
+    assert "not-measured" in states(page) and 'form="measure"' not in page.text
+
+
 def test_size_analysis_of_a_real_cluster_reports_usage_by_prefix(
     cluster, olga, store, prefix, monkeypatch
 ) -> None:
