@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from django.template.defaultfilters import pluralize
+
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.prefixes import Groups, rolled_up
@@ -170,11 +172,12 @@ class SizeScan(Worker):
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
         result["reclaim"] = asdict(reclaim)
         step["done"] = step["total"]
-        self.finish(step, f"{events} changes since revision {max(1, compacted)}")
+        self.finish(step, f"{events} change{pluralize(events)} since revision {max(1, compacted)}")
 
     def _count_leases(self, step: JobStep) -> None:
-        self.job.result["leases"] = self.dependencies.leases()
-        self.finish(step, f"{self.job.result['leases']} leases")
+        count = self.dependencies.leases()
+        self.job.result["leases"] = count
+        self.finish(step, f"{count} lease{pluralize(count)}")
 
     def _save_results(self) -> None:
         self.job.result["depth"] = self.groups.depth

@@ -64,9 +64,9 @@ class DisplayedStep:
     @property
     def completed_fraction(self) -> float:
         """The completed fraction of this step, from 0 to 1."""
-        if self.state == "running":
-            return min(1.0, self.done / self.total) if self.total else 0.0
-        return 0.0 if self.state in {"waiting", "blocked"} else 1.0
+        if self.state == "done":
+            return 1.0
+        return min(1.0, self.done / self.total) if self.total else 0.0
 
     @property
     def before_bytes(self) -> int | None:
@@ -148,13 +148,12 @@ def job_context(job: Job) -> dict[str, Any]:
         link_text, url_name = FREE_SPACE
     state = job.state
     has_result = job.kind != Job.Kind.OPEN or state == Job.State.DONE
-    finished_count = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
         "job": job,
         "state": state,
         "level": LEVELS.get(state, ""),
         "steps": steps,
-        "settled": finished_count,
+        "steps_done": sum(1 for step in steps if step.state == "done"),
         "percent": int(100 * sum(step.completed_fraction for step in steps) / len(steps))
         if steps
         else 0,

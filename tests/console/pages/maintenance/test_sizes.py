@@ -245,7 +245,13 @@ def test_stopped_size_analysis_shows_its_partial_result(cluster, olga, monkeypat
     assert job.state == "aborted"
     assert [step["state"] for step in job.steps] == ["done", "aborted", "not run", "not run"]
     assert 0 < usage_by_prefix(job, 0)[b""].live_keys < 2500
+    assert fact(browser_of(olga).get(reverse("job", args=["one", job.pk])), "steps-done") == "1"
     assert "partly-scanned" in states(browser_of(olga).get(reverse("sizes", args=["one"])))
+
+
+def test_size_analysis_names_one_lease_in_the_singular(cluster, olga) -> None:
+    job = scan(cluster, olga, dependencies([], FakeReader({}), leases=lambda: 1))
+    assert job.steps[-1]["detail"] == "1 lease"
 
 
 def test_unreachable_cluster_ends_the_size_analysis_with_an_error(cluster, olga) -> None:
