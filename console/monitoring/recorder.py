@@ -96,7 +96,7 @@ def record(cluster: Cluster, health: Health, second: int) -> None:
         return  # a change is recorded once a leader is known
     leader = health.leader.label
     last = LeaderChange.objects.filter(cluster=cluster).first()
-    if last is None or last.after != leader:
+    if last is None or last.after != leader or last.term != health.term:
         LeaderChange.objects.get_or_create(
             cluster=cluster,
             term=health.term,

@@ -91,6 +91,8 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
         events.append(Event(second, second, "info", name, row.account_name))
     for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
         name = f"Leader {change.before} → {change.after}"
+        if change.before == change.after:
+            name = f"Leader {change.after} re-elected"
         events.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
     return events
 

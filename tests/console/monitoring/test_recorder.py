@@ -83,6 +83,14 @@ def test_leader_change_is_recorded_once(offline_cluster: Cluster) -> None:
     assert list(stored) == [(NOW, "", "m1"), (NOW + 20, "m1", "m2")]
 
 
+def test_tenure_begins_again_when_the_leader_is_re_elected(offline_cluster: Cluster) -> None:
+    current = health(member(1))
+    record(offline_cluster, current, NOW)
+    LeaderChange.objects.update(term=current.term - 1)
+    record(offline_cluster, current, NOW + 10)
+    assert recorder.leader_tenure(offline_cluster, current, now=NOW + 20).startswith("since ")
+
+
 def fine(cluster: Cluster, second: int, **fields) -> None:
     Sample.objects.create(
         cluster=cluster,
