@@ -16,8 +16,8 @@ from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.own_access import roots_within, write_limits
 from console.domain.byte_text import show
-from console.domain.keys.tree import natural_order
-from console.domain.keys.view_options import PLAIN, ViewOptions
+from console.domain.keys.tree import base_of, natural_order
+from console.domain.keys.view_options import PLAIN, SEPARATOR, ViewOptions
 from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
 from console.domain.records import Listing
 from console.domain.roles import Role
@@ -163,7 +163,7 @@ def _listing_context(
         "previous_url": None if page.is_first else back_url,
         "listing": listing,
         "changes": changes_of(cluster, listing.keys),
-        "folder": prefix[: prefix.rfind(b"/") + 1],
+        "folder": base_of(prefix, view_options.separator or SEPARATOR),
         "first_number": page.seen + 1,
         "last_number": page.seen + len(listing.keys),
         "first_url": list_url(cluster, prefix, view_options=view_options, show="list"),

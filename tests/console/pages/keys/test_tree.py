@@ -355,3 +355,9 @@ def test_key_browser_offers_no_editing_at_an_earlier_revision(as_editor, store, 
     assert reverse("edit_key", args=["one"]) not in page
     assert reverse("delete_key", args=["one"]) not in page
     assert reverse("restore_key", args=["one"]) in page
+
+
+def test_listed_names_are_relative_to_the_chosen_separator(as_viewer, store, prefix) -> None:
+    store.put(prefix + b"app:db", b"v")
+    page = get_keys_page(as_viewer, prefix=show(prefix + b"app:"), sep=":")
+    assert texts(page, "tbody .name") == ["db"]
