@@ -98,10 +98,11 @@ def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
     reader = request.reader
     # Users can have the root role even if it was never created. `auth.role` would then fail.
-    etcd_role = auth.roles(reader, [name])[0] if name == ROOT else auth.role(reader, name)
+    stored = auth.get_or_none(auth.role, reader, name) if name == ROOT else auth.role(reader, name)
     shown = show(name.encode())
     context = users_context(request, "roles", shown) | {
-        "etcd_role": etcd_role,
+        "etcd_role": stored or EtcdRole(name),
+        "is_stored": stored is not None,
         **_holders_context(request, name),
         "form": PermissionForm(request),
         "command": ctl(request).line("role get", name),

@@ -468,4 +468,5 @@ def test_users_with_empty_passwords_are_found(admin, auth_admin) -> None:
 
 
 def test_root_role_has_a_page_although_it_was_never_added(admin: Browser) -> None:
-    assert "built-in role" in admin.get(url("etcd_role", name="root")).text
+    page = admin.get(url("etcd_role", name="root")).text
+    assert "built-in role" in page and "Delete role" not in page
