@@ -88,3 +88,8 @@ def test_checklist_shows_progress_until_it_is_dismissed(
     assert not select(as_viewer.get(OVERVIEW), "#checklist")
     as_admin.post(CHECKLIST)
     assert not select(as_admin.get(OVERVIEW), "#checklist")
+
+
+def test_checklist_leads_to_history_and_watch(as_admin) -> None:
+    links = {link["href"] for link in select(as_admin.get(CHECKLIST), ".checklist a")}
+    assert links >= {"/c/one/history", "/c/one/watch"}
