@@ -157,7 +157,7 @@ def _show_key_and_history(tab: Visit, directory: Path) -> None:
     _choose(page, "History")
     expect(page.get_by_role("link", name="Restore previous").first).to_be_visible()
     expect(page.locator("#counts li").first).to_be_visible()
-    _save(page, directory / "history.png", width=1400, height=680)
+    _save(page, directory / "history.png", height=680)
 
 
 def _create_free_pages() -> None:
