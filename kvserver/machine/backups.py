@@ -163,6 +163,11 @@ def chosen_backup(machine: Machine, settings: Settings, url: str = "") -> dict[s
     _refuse_temporary_credentials(chosen)
     writer_id = catalog.newest().cluster_id if catalog.periods else settings.cluster_id
     if writer_id in settings.replaced_ids:
+        if is_being_recorded(machine, chosen):
+            raise CommandFailed(
+                f"the old cluster {writer_id:x} runs, and is writing to {catalog.target.url}: see "
+                "`kvctl guide alerts two-clusters`"
+            )
         chosen[RESTORED_FROM] = f"{writer_id:x}"
     elif writer_id != settings.cluster_id:
         raise CommandFailed(

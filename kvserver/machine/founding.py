@@ -117,8 +117,7 @@ def founding_steps(machine: Machine, state: State) -> list[Step]:
     """Return the steps from a prepared data directory to a running cluster."""
 
     def replace_old_member() -> None:
-        for unit in (services.BACKUP, services.MEMBER):
-            machine.system.stop(unit)
+        machine.system.stop(services.MEMBER)
         services.save_state(machine, state)
         machine.set_data_aside()
 

@@ -133,8 +133,8 @@ def _refuse_outdated_invitation(invitation: Invitation) -> None:
     running = running_members(invitation.authorities, settings.addresses)
     if not running:
         raise CommandFailed(
-            f"no member responds at {', '.join(settings.addresses)}. Open ports 2379 and 2380 "
-            "between all members. If the members have changed, make a new invitation"
+            f"no member responds at {', '.join(settings.addresses)}. Start the members, and open "
+            "ports 2379 and 2380 between them. If they have changed, make a new invitation"
         )
     if settings.cluster_id not in running.values():
         raise CommandFailed(

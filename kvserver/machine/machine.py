@@ -210,9 +210,12 @@ class Machine:
         self.hand_over(self.data, SERVER_USER)
         with self.as_owner_of(self.data):
             if (self.data / "member").exists():
+                record = self.member_record()
                 directory = self._unused_path(self.old_data, "")
                 directory.mkdir(parents=True)
                 move(self.data / "member", directory / "member")
+                if record:
+                    print(f"  The data of the cluster {record.cluster_id:x} is in {directory}.")
 
     @property
     def has_settings(self) -> bool:

@@ -10,7 +10,8 @@ working majority, the user must name them as lost. The old cluster is never chan
 
 The old members' addresses are in the cluster's shared `Settings`. Any copy of those can be
 outdated, so the restore compares the copies in the invitation, on this machine, in the backup and
-in the restored data.
+in the restored data. They can describe different clusters, and a person may have kept the older
+cluster after a restore. So the invitation's cluster and this machine's are always checked too.
 
 A restore is never resumed. Until its member has started, it can be repeated from the beginning.
 After that, `keydeck init` sets up the rest.
@@ -62,10 +63,10 @@ class Copy(NamedTuple):
 
 
 class OldBackup(NamedTuple):
-    """The old cluster's backup. `catalog` is None if there is none, or if it can't be read."""
+    """A readable backup of the old cluster."""
 
     variables: dict[str, str]
-    catalog: Catalog | None
+    catalog: Catalog
 
 
 @contextmanager
@@ -97,14 +98,14 @@ def restore_steps(
         if not (earlier or request.source.is_backup):
             old = backups.newest_settings(machine, authorities, old)
         checks.check_clock_is_after(machine, old.founded_at, "the old cluster began")
-        old_backup = _read_old_backup(machine, old)
-        old_cluster.add_addresses(old, restored)
-        old_cluster.refuse_if_running(old_backup)
-        copies = _find_copies(machine, request.source, data, old_backup)
+        clusters = _one_per_cluster(old, invitation.settings, earlier.settings if earlier else None)
+        old_backups = _read_old_backups(machine, clusters, request.source)
+        old_cluster.add_addresses(*clusters, restored)
+        old_cluster.refuse_if_running(old_backups)
+        copies = _find_copies(machine, request.source, data, old_backups)
         print(*describe_losses(data.contents.revision, restored, copies), sep="\n")
-        require_lost(
-            [old.addresses, old_cluster.recorded_voters()], address, request.lost_addresses
-        )
+        voter_lists = [old_cluster.recorded_voters(), *(known.addresses for known in clusters)]
+        require_lost(voter_lists, address, request.lost_addresses)
         if restored:
             copies.append(Copy(data.description, restored.cluster_id, data.contents.revision))
 
@@ -118,18 +119,31 @@ def restore_steps(
             former_addresses=sorted(old_cluster.addresses - {address}),
             replaced_revisions=_replaced_revisions(old, copies),
         )
-        backup = _continued_backup(machine, settings, old_backup, request.backup_url)
+        backup = _continued_backup(machine, settings, old_backups, request.backup_url)
         settings = replace(settings, backup=backup or old.backup)
         state = machine.new_state(authorities, settings, name, address, "restore")
         yield [
             founding.preparation_step(machine, cluster, data),
             Step(
                 "Check again that the old cluster doesn't run",
-                lambda: old_cluster.refuse_if_running(old_backup),
+                lambda: old_cluster.refuse_if_running(old_backups),
             ),
             *founding.founding_steps(machine, state),
+            # This comes late, because a process can take minutes to end on a hanging mount.
+            Step(
+                "Stop the old cluster's backup; the member already serves clients",
+                lambda: machine.system.stop(services.BACKUP),
+            ),
             *services.console_machine_steps(machine, backup),
         ]
+
+
+def _one_per_cluster(*copies: Settings | None) -> list[Settings]:
+    """Return the newest settings of each cluster."""
+    by_id: dict[int, Settings] = {}
+    for settings in filter(None, copies):
+        by_id[settings.cluster_id] = newest(by_id.get(settings.cluster_id), settings)
+    return list(by_id.values())
 
 
 class OldCluster:
@@ -153,10 +167,10 @@ class OldCluster:
         """Return the voters' addresses according to this machine's member, if it has one."""
         return self._machine.peer_addresses(only_voters=True) if self._is_own else []
 
-    def refuse_if_running(self, backup: OldBackup) -> None:
-        """Raise `CommandFailed` if a member responds, or if the backup still grows."""
+    def refuse_if_running(self, old_backups: Sequence[OldBackup]) -> None:
+        """Raise `CommandFailed` if a member responds, or if a backup still grows."""
         self.refuse_running_members()
-        if backup.catalog:
+        for backup in old_backups:
             _refuse_growing_backup(self._machine, backup.variables)
 
     def refuse_running_members(self) -> None:
@@ -209,15 +223,25 @@ def require_lost(
         )
 
 
-def _read_old_backup(machine: Machine, old: Settings) -> OldBackup:
-    """Read the old cluster's backup. A restore doesn't need it, so a failure is only printed."""
-    if not old.backup:
-        return OldBackup({}, None)
-    try:
-        return OldBackup(*backups.find_credentials(machine, old.backup))
-    except BackupError as error:
-        print(f"Warning: The backup may have later writes, but can't be checked: {error}.")
-        return OldBackup(old.backup, None)
+def _read_old_backups(
+    machine: Machine, clusters: Sequence[Settings], source: Source
+) -> list[OldBackup]:
+    """Read the clusters' backups, and `source` if it is a backup: this machine may have mounted the
+    storage at another path. A restore doesn't need these backups, so a failure is only printed."""
+    locations: dict[str, dict[str, str]] = {}
+    for settings in clusters:
+        if settings.backup:
+            locations.setdefault(settings.backup_url, settings.backup)
+    if source.location and source.is_backup:
+        variables = backups.at_url(clusters[0].backup, source.location)
+        locations.setdefault(variables["BACKUP_URL"], variables)
+    readable = []
+    for variables in locations.values():
+        try:
+            readable.append(OldBackup(*backups.find_credentials(machine, variables)))
+        except BackupError as error:
+            print(f"Warning: The backup may have later writes, but can't be checked: {error}.")
+    return readable
 
 
 def _refuse_growing_backup(machine: Machine, backup: Mapping[str, str]) -> None:
@@ -228,14 +252,16 @@ def _refuse_growing_backup(machine: Machine, backup: Mapping[str, str]) -> None:
         )
 
 
-def _find_copies(machine: Machine, source: Source, data: Data, backup: OldBackup) -> list[Copy]:
-    """Return the copies of the old data that can be read: this machine's, and the backup's."""
+def _find_copies(
+    machine: Machine, source: Source, data: Data, old_backups: Sequence[OldBackup]
+) -> list[Copy]:
+    """Return the copies of the old data that can be read: this machine's, and the backups'."""
     copies = []
     if record := machine.member_record():
         is_local = source.location == str(machine.data)
         if revision := data.contents.revision if is_local else own_revision(machine):
             copies.append(Copy("This machine's data", record.cluster_id, revision))
-    if backup.catalog:
+    for backup in old_backups:
         last = backup.catalog.newest()
         description = f"The backup {last.target.url}, which ends at {time_text(last.end)},"
         copies.append(Copy(description, last.cluster_id, last.last_revision))
@@ -275,17 +301,15 @@ def _replaced_revisions(old: Settings, copies: Sequence[Copy]) -> dict[str, int]
 
 
 def _continued_backup(
-    machine: Machine, settings: Settings, old: OldBackup, url: str
+    machine: Machine, settings: Settings, old_backups: Sequence[OldBackup], url: str
 ) -> dict[str, str]:
     """Return the variables of the restored cluster's backup, which is at `url` or else at its old
     location. Return {} if no backup can start now."""
-    if old.catalog:
+    for old in old_backups:
         checks.check_clock_against_backup(machine, old.catalog.periods)
     if url:
-        backup = backups.chosen_backup(machine, settings, url)
-        _refuse_growing_backup(machine, backup)
-        return backup
-    if old.catalog:
+        return backups.chosen_backup(machine, settings, url)
+    if any(old.variables["BACKUP_URL"] == settings.backup_url for old in old_backups):
         try:
             return backups.chosen_backup(machine, settings)
         except CommandFailed as problem:

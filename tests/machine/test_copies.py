@@ -11,9 +11,11 @@ import pytest
 
 from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.client import CallFailed, Client
+from kvserver.machine.backups import chosen_backup
 from kvserver.machine.discovery import root_config, running_members
 from kvserver.machine.services import BACKUP, MEMBER, start
 from kvserver.machine.state import SETTINGS_KEY, encrypt
+from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.kvctl.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
 from tests.support.members.servers import wait_until
@@ -33,7 +35,7 @@ def second_cluster(system: LocalSystem) -> str:
 
 
 def test_restore_in_a_partition_leaves_the_majority_alone(systems) -> None:
-    m1, m2, m3, _ = systems
+    m1, m2, m3, spare = systems
     m1.keydeck(f"init {m1.address}")
     for system in (m2, m3):
         system.keydeck("join", m1.invitation())
@@ -84,6 +86,14 @@ def test_restore_in_a_partition_leaves_the_majority_alone(systems) -> None:
     m1.keydeck("join --replace m1 --discard-writes", m2.invitation())
     assert value(m1) == "of the majority" and not second_cluster(m2)
 
+    # The abandoned cluster is the newer one, but its settings don't hide the kept cluster.
+    invitation = m2.invitation()
+    for system in systems:
+        system.power_off()
+    abandoned = max(m1.machine.old_data.iterdir())
+    restore = f"restore {abandoned} --invitation - --yes --lost {m1.address}"
+    spare.refuses(restore, f"--lost {m1.address},{m2.address},{m3.address}", invitation)
+
 
 def test_restore_is_refused_if_the_cluster_returns_during_the_question(systems) -> None:
     m1, m2, *_ = systems
@@ -119,6 +129,12 @@ def test_rehearsal_only_reads_the_backup(systems, tmp_path, monkeypatch) -> None
     with monkeypatch.context() as isolation:
         isolation.setattr("kvserver.machine.restore.running_members", lambda *_: {})
         m2.refuses(f"{restore} --backup {tmp_path}/drill", "is still writing to", invitation)
+        elsewhere = invitation.replace(str(backup), f"{tmp_path}/other-mount")
+        m2.refuses(restore, "is still writing to", elsewhere)
+    settings = m1.machine.state.settings
+    restored = replace(settings, cluster_id=1, replaced_revisions={f"{settings.cluster_id:x}": 1})
+    with pytest.raises(CommandFailed, match="two-clusters"):
+        chosen_backup(m2.machine, restored)
     m2.refuses(f"init {m2.address} --from {backup} --backup {backup}", "of another cluster")
 
     m1.stop(BACKUP)

@@ -344,7 +344,7 @@ class Year:
         refused(m6, "keydeck init 10.0.0.6 --backup /mnt/backup/keydeck", "keydeck restore")
         (m6.root / "root/invitation.json").write_text(self.invitation)
         command = "keydeck restore /mnt/backup/keydeck --invitation invitation.json"
-        self.restore(m6, f"{command} --lost 10.0.0.2,10.0.0.3,10.0.0.5", kept)
+        self.restore(m6, f"{command} --lost 10.0.0.1,10.0.0.2,10.0.0.3,10.0.0.5", kept)
         self.type(m6, STOP)
         self.restore(m6, "keydeck restore", kept)
         self.type(m6, STOP)

@@ -14,7 +14,6 @@ from kvserver.admin.health.diagnosis import Finding, Health, Severity
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 
-TWO_CLUSTERS = "two-clusters"
 STATUS_SECONDS = 3.0
 
 
@@ -39,14 +38,14 @@ def find_second_cluster(
     others = "; ".join(f"{other:x} at {', '.join(found)}" for other, found in hosts.items())
     own = f"runs at {', '.join(own_hosts)}" if own_hosts else "doesn't respond"
     return Finding(
-        TWO_CLUSTERS,
+        "two-clusters",
         Severity.DANGER,
         "Two clusters",
         f"A second cluster accepts the applications' certificates: {others}. This cluster, "
         f"{cluster_id:x}, {own}. Writes to one don't reach the other.",
         "Decide which cluster to keep. On each machine of the other, run `systemctl disable --now "
         "keydeck keydeck-backup`, and then let it join.",
-        guides.command(guides.for_finding(TWO_CLUSTERS)),
+        guides.command(guides.for_finding("two-clusters")),
     )
 
 
