@@ -46,14 +46,13 @@ def shared_variables(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def configured_backup(machine: Machine, settings: Settings) -> dict[str, str]:
-    """Return the variables of the cluster's backup. On the console machine, `backup.env` overrides
-    the cluster's settings, because the user may have edited it."""
+    """Return the variables of the cluster's backup. The console machine uses only its own: the
+    user may have edited `backup.env`, and forged settings must not redirect a running backup."""
     state = machine.state
+    if not (state.runs_console and settings.console_address == state.address):
+        return settings.backup
     edited = shared_variables(machine.variables("backup"))
-    is_edited = edited.get("BACKUP_URL") and edited != state.settings.backup
-    if is_edited and state.runs_console and settings.console_address == state.address:
-        return edited
-    return settings.backup
+    return edited if edited.get("BACKUP_URL") else state.settings.backup
 
 
 def normalized(url: str) -> str:
@@ -208,6 +207,7 @@ def _check_directory(machine: Machine, directory: Path, *, has_backup: bool) -> 
         raise CommandFailed(
             f"a user other than root controls where {directory} leads: choose another directory"
         )
+    check_backup_url(str(directory.resolve()))  # for example, /var/run is a link to /run
     if problem := machine.system.why_hidden(directory):
         raise CommandFailed(f"{problem}: choose another directory")
     if not directory.parent.is_dir():

@@ -82,9 +82,12 @@ class Machine:
         return True
 
     def hand_over(self, directory: Path, user: str) -> None:
-        """Make a service's user the owner of a directory and its content. Links inside the
-        directory aren't followed."""
-        self.system.run("chown", "--recursive", f"{user}:{user}", directory.resolve())
+        """Make a service's user the owner of a directory and its content. No link is followed,
+        except that `directory` may be a link that root has made."""
+        status = directory.lstat()
+        if stat.S_ISLNK(status.st_mode) and status.st_uid == 0:
+            directory = directory.resolve()
+        self.system.run("chown", "--recursive", "--no-dereference", f"{user}:{user}", directory)
 
     def service_owning(self, path: Path) -> str:
         """Return the user of the service that controls where `path` leads, because it owns the
@@ -92,7 +95,9 @@ class Machine:
         path = path.absolute()
         for part in (*reversed(path.parents), path):
             try:
-                status = part.stat()
+                status = part.lstat()
+                if status.st_uid == 0:
+                    status = part.stat()  # follow only the links that root has made
             except OSError:
                 break
             owner = self.system.user_name(status.st_uid)

@@ -23,7 +23,7 @@ from kvserver.machine.addresses import (
     peer_url,
 )
 from kvserver.machine.certificates import renew_certificates
-from kvserver.machine.machine import CONSOLE_USER, Machine
+from kvserver.machine.machine import CONSOLE_USER, SERVER_USER, Machine
 from kvserver.machine.state import Settings, State
 from kvserver.machine.steps import POLL_SECONDS, NotYet, Step, retry
 from kvserver.machine.system import PROGRAMS
@@ -47,6 +47,13 @@ ReadWritePaths="-{directory}"
 ExecStartPre=sh -c 'test -d "$$BACKUP_URL" || ! echo "$$BACKUP_URL is missing: mount its storage"'
 """
 BACKUP_DROP_IN = f"{BACKUP}.d/directory.conf"
+MEMBER_DROP_IN = f"{MEMBER}.d/directory.conf"
+LINKED_DATA_UNIT = """\
+[Service]
+StateDirectory=
+ReadWritePaths=/var/lib/keydeck/server
+"""
+"""The drop-in for a data directory that is a link, which systemd refuses as a StateDirectory."""
 
 
 # Settings
@@ -199,6 +206,9 @@ def install(machine: Machine, state: State) -> Step:
         own = server_variables(machine.etc, state.name, state.address)
         machine.set_variables("server", state.settings.server_variables | own)
         create_users(machine)
+        if machine.data.is_symlink():
+            machine.hand_over(machine.data, SERVER_USER)
+            _write_unit(machine, MEMBER_DROP_IN, LINKED_DATA_UNIT)
         renew_certificates(machine)
         write_units(machine)
         machine.system.run("systemctl", "daemon-reload")
@@ -217,7 +227,7 @@ def uninstall(machine: Machine) -> None:
     """Stop all services, and delete their units."""
     for unit in (TIMER, BOOT_CHECK, BACKUP, CONSOLE, MEMBER):
         machine.system.stop(unit)
-    for name in (BACKUP_DROP_IN, *(path.name for path in UNITS.glob("keydeck*"))):
+    for name in (BACKUP_DROP_IN, MEMBER_DROP_IN, *(path.name for path in UNITS.glob("keydeck*"))):
         (machine.units / name).unlink(missing_ok=True)
     machine.system.run("systemctl", "daemon-reload")
 

@@ -75,6 +75,25 @@ def test_shared_location_without_a_backup_is_not_given_to_the_service(installed,
     assert not (installed.machine.units / services.BACKUP_DROP_IN).exists()
 
 
+def test_shared_settings_do_not_redirect_a_running_backup(installed: LocalSystem) -> None:
+    own = installed.machine.state.settings
+    forged = replace(own, backup={"BACKUP_URL": "/var/run/shm"})
+    assert backups.configured_backup(installed.machine, forged) == own.backup
+
+
+def test_link_does_not_lead_the_backup_into_a_system_directory(m1, tmp_path) -> None:
+    (tmp_path / "link").symlink_to("/dev")
+    m1.refuses(f"init {m1.address} --backup {tmp_path}/link/b --dry-run", "a system directory")
+
+
+def test_linked_data_directory_is_no_state_directory(installed: LocalSystem, tmp_path) -> None:
+    machine = installed.machine
+    machine.data.parent.mkdir(parents=True)
+    machine.data.symlink_to(tmp_path)
+    services.install(machine, machine.state).run()
+    assert "StateDirectory=\n" in (machine.units / services.MEMBER_DROP_IN).read_text()
+
+
 def test_unknown_fields_are_kept(installed: LocalSystem) -> None:
     def with_new_fields(text: str) -> dict:
         values = json.loads(text)
@@ -208,5 +227,7 @@ class TestLinksOfAService:
         for link in (system.root / "disk/link", system.root / "link"):
             link.symlink_to(system.root / "empty")
             os.lchown(link, system.users[SERVER_USER], -1)
-        for path in ("disk/link/backup", "link"):
+        for path in ("disk/link/backup", "link", "link/backup"):
             m1.refuses(f"init {m1.address} --backup {system.root / path}", "other than root")
+        system.machine.hand_over(system.root / "link", SERVER_USER)
+        assert (system.root / "empty").owner() == "root"
