@@ -3,37 +3,18 @@
 from __future__ import annotations
 
 import base64
-import json
 import subprocess
-import sys
 
 import pytest
 
-from console.equivalents.command import Command
 from console.equivalents.etcdctl import Etcdctl
+from tests.console.support.equivalents import by_curl, by_python
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess
-from tests.support.programs.tools import system_program
 
 pytestmark = pytest.mark.also_on_etcd
 
 HOSTILE = [b"plain", b'it\'s "quoted" $HOME `id` \\n', b"\xff\xfe\x00 \n", "größe/日本".encode()]
-
-
-def run(words: list[str]) -> list[dict]:
-    done = subprocess.run(words, capture_output=True, timeout=20, check=False)
-    assert done.returncode == 0, done.stderr.decode()
-    return [json.loads(line) for line in done.stdout.decode().splitlines() if line]
-
-
-def by_curl(command: Command) -> list[dict]:
-    system_program("curl")
-    return run(["bash", "-c", command.curl])
-
-
-def by_python(command: Command) -> list[dict]:
-    text = command.python.replace("print(json.loads(line))", "print(json.dumps(json.loads(line)))")
-    return run([sys.executable, "-c", text])
 
 
 @pytest.fixture

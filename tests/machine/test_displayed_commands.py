@@ -10,13 +10,12 @@ from console.audit_log import etcdctl_for
 from console.models import LOCAL, Cluster
 from kvserver.machine.addresses import client_urls
 from kvserver.proto.rpc_pb2 import AuthenticateRequest
-from tests.console.equivalents.test_python_and_curl import by_curl, by_python
+from tests.console.support.equivalents import by_curl, by_python
 from tests.console.support.shell import run
-from tests.machine.conftest import m1, systems  # noqa: F401 (fixtures)
 
 
 @pytest.mark.integration
-def test_commands_work_on_a_cluster_of_init(m1, settings, tmp_path, monkeypatch) -> None:  # noqa: F811
+def test_commands_work_on_a_cluster_of_init(m1, settings, tmp_path, monkeypatch) -> None:
     m1.keydeck(f"init {m1.address}")
     settings.CLUSTER_ID = "abc"
     url = client_urls([m1.address])
