@@ -151,8 +151,8 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
         return Finding("backup-failed", Severity.DANGER, "Backup failed", summary, advice)
     if cluster_id and period.cluster_id != cluster_id:
         advice = (
-            "That cluster may still run, because a restore doesn't stop the old one. See `kvctl "
-            "guide alerts two-clusters`, which also says how to continue the backup."
+            "If a restore has replaced that cluster and it is stopped, run `keydeck init` on the "
+            "console's machine. Otherwise, see `kvctl guide alerts two-clusters`."
         )
         summary = (
             f"The backup at {url} ends with the data of another cluster, {period.cluster_id:x}."
