@@ -19,7 +19,7 @@ from kvserver.backup import Catalog, TargetError, open_target, read_catalog, rea
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.waiting import in_thread
 from kvserver.errors import BackupError
-from kvserver.machine.machine import Machine
+from kvserver.machine.machine import CONSOLE_USER_ID, Machine
 from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, newest
 from kvserver.machine.steps import POLL_SECONDS
 from kvserver.machine.validation import check_backup_url, is_backup_variable
@@ -181,15 +181,21 @@ def chosen_backup(machine: Machine, settings: Settings, url: str = "") -> dict[s
 
 def _existing_backup(machine: Machine, backup: Mapping[str, str]) -> tuple[dict[str, str], Catalog]:
     """Call `find_credentials` for a location from the shared settings. It must already have a
-    backup, so that forged settings can't give any other directory to the backup's user."""
+    backup and belong to the backup's user, so that forged settings open no other directory."""
     try:
-        return find_credentials(machine, backup)
+        found = find_credentials(machine, backup)
     except BackupError as error:
         advice = "Mount the storage here" if directory_of(backup) else "Set the AWS_* variables"
         raise CommandFailed(
             f"this machine can't continue the cluster's backup: {error}. {advice}, or name a "
             "location with --backup"
         ) from None
+    directory = directory_of(backup)
+    if directory and machine.system.owner_id(directory) != CONSOLE_USER_ID:
+        raise CommandFailed(
+            f"{directory} doesn't belong to the backup's user: choose a location with --backup"
+        )
+    return found
 
 
 def _refuse_temporary_credentials(backup: Mapping[str, str]) -> None:

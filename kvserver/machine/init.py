@@ -116,7 +116,7 @@ def _new_cluster_steps(machine: Machine, request: InitRequest, data: Data | None
     return [
         founding.preparation_step(machine, cluster, data),
         *founding.founding_steps(machine, state),
-        *services.console_machine_steps(machine, backup),
+        *services.console_machine_steps(machine, backup, request.backup_url),
     ]
 
 
@@ -189,7 +189,7 @@ def _existing_cluster_steps(machine: Machine, state: State, request: InitRequest
 
     steps.append(Step("Keep the cluster, its data and its CAs", partial(publish, backup)))
     if request.backup_url or not backup:
-        return [*steps, *services.console_machine_steps(machine, backup)]
+        return [*steps, *services.console_machine_steps(machine, backup, request.backup_url)]
     # Check the old location last, so that missing storage keeps only the backup from starting.
     return [
         *steps,

@@ -109,7 +109,7 @@ def join_steps(
     return [
         *steps,
         _publish_step(machine, cluster, console_address=state.address, backup=backup),
-        *services.console_machine_steps(machine, backup),
+        *services.console_machine_steps(machine, backup, backup_url),
     ]
 
 

@@ -134,7 +134,7 @@ def restore_steps(
                 "Stop the old cluster's backup; the member already serves clients",
                 lambda: machine.system.stop(services.BACKUP),
             ),
-            *services.console_machine_steps(machine, backup),
+            *services.console_machine_steps(machine, backup, request.backup_url),
         ]
 
 

@@ -248,12 +248,27 @@ def check_alive(machine: Machine, unit: str) -> None:
         )
 
 
-def console_machine_steps(machine: Machine, backup: Mapping[str, str]) -> list[Step]:
+def console_machine_steps(
+    machine: Machine, backup: Mapping[str, str], given_url: str = ""
+) -> list[Step]:
+    """Return the steps that start the console and the backup. `given_url` is the option --backup.
+
+    Only a directory that the user has named changes its owner, because shared settings can be
+    forged. An existing backup already has the right owner on all machines."""
     steps = [Step("Start the console", partial(_start_console, machine))]
+    directory = backups.directory_of(backup)
+    if given_url and directory:
+        text = f"Give {directory} to the user {CONSOLE_USER}"
+        steps.append(Step(text, partial(_make_backup_directory, machine, directory)))
     if backup:
         text = f"Start the backup to {backup['BACKUP_URL']}"
         steps.append(Step(text, partial(start_backup, machine)))
     return steps
+
+
+def _make_backup_directory(machine: Machine, directory: Path) -> None:
+    directory.mkdir(mode=0o700, exist_ok=True)
+    machine.hand_over(directory, CONSOLE_USER)
 
 
 def _wait_for_previous_writer(machine: Machine, backup: Mapping[str, str]) -> None:
@@ -278,9 +293,6 @@ def start_backup(machine: Machine) -> None:
     settings = machine.state.settings
     machine.system.stop(BACKUP)
     _wait_for_previous_writer(machine, settings.backup)
-    if directory := backups.directory_of(settings.backup):
-        directory.mkdir(mode=0o700, exist_ok=True)
-        machine.hand_over(directory, CONSOLE_USER)
     if backups.is_on_own_disk(machine, settings.backup):
         print("  Warning: The backup is on this machine's own disk, and would be lost with it.")
     _write_unit(machine, BACKUP_DROP_IN, _backup_directory_drop_in(settings.backup))

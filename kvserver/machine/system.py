@@ -82,6 +82,9 @@ class System:
     def set_owner(self, path: Path, user: str, group: str) -> None:
         os.lchown(path, pwd.getpwnam(user).pw_uid, grp.getgrnam(group).gr_gid)
 
+    def owner_id(self, path: Path) -> int:
+        return path.stat().st_uid
+
     def user_id(self, name: str) -> int | None:
         with suppress(KeyError):
             return pwd.getpwnam(name).pw_uid

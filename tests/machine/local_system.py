@@ -24,7 +24,7 @@ from kvserver.machine import services
 from kvserver.machine.addresses import CONSOLE_PORT
 from kvserver.machine.discovery import root_config
 from kvserver.machine.join import invite
-from kvserver.machine.machine import Machine
+from kvserver.machine.machine import CONSOLE_USER_ID, Machine
 from kvserver.machine.main import run_keydeck
 from kvserver.machine.state import to_json
 from kvserver.machine.system import System
@@ -131,6 +131,9 @@ class LocalSystem(System):
     def set_owner(self, path: Path, user: str, group: str) -> None:
         self._reach(f"write {path.name} while {sorted(self.started)} run")
         self.groups[path] = group
+
+    def owner_id(self, path: Path) -> int:
+        return CONSOLE_USER_ID
 
     def user_id(self, name: str) -> int | None:
         return self.users.get(name)

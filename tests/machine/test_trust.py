@@ -14,11 +14,14 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from kvserver.backup import open_target
 from kvserver.machine import backups, founding, services
 from kvserver.machine.machine import CONSOLE_USER, CONSOLE_USER_ID, SERVER_USER
 from kvserver.machine.state import _cipher, decrypt, encrypt, parse_invitation, to_json
+from kvserver.machine.steps import run_steps
 from kvserver.machine.system import System
 from kvserver.tools.cli.arguments import CommandFailed
+from tests.backup.helpers import write_series
 from tests.machine.local_system import LocalSystem
 from tests.support.tiers import require_root
 
@@ -73,6 +76,25 @@ def test_shared_location_without_a_backup_is_not_given_to_the_service(installed,
     services.save_settings(installed.machine, settings)
     installed.keydeck("refresh")
     assert not (installed.machine.units / services.BACKUP_DROP_IN).exists()
+
+
+def test_shared_location_never_changes_its_owner(installed, tmp_path, monkeypatch) -> None:
+    machine = installed.machine
+    backup = {"BACKUP_URL": f"{tmp_path}/planted"}
+    write_series(open_target(backup["BACKUP_URL"]), 1000, range(7, 8), [7])
+    services.save_settings(machine, replace(machine.state.settings, backup=backup))
+    monkeypatch.setattr(installed, "owner_id", lambda path: 0)
+    with pytest.raises(CommandFailed, match="doesn't belong to the backup's user"):
+        backups.chosen_backup(machine, machine.state.settings)
+
+    handed_over = []
+    monkeypatch.setattr(machine, "hand_over", lambda path, user: handed_over.append(path))
+    monkeypatch.setattr(installed, "start", installed.started.add)
+    monkeypatch.setattr(services, "retry", lambda *_: None)
+    run_steps(services.console_machine_steps(machine, backup))
+    assert not handed_over
+    run_steps(services.console_machine_steps(machine, backup, backup["BACKUP_URL"]))
+    assert handed_over == [tmp_path / "planted"]
 
 
 def test_shared_settings_do_not_redirect_a_running_backup(installed: LocalSystem) -> None:
