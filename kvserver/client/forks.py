@@ -56,14 +56,19 @@ def register(transport: Forkable) -> None:
     _transports.add(transport)
 
 
+def uses_gevent() -> bool:
+    """Whether gevent has replaced this process's threads with greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
 @cache
 def keep_grpc_initialized() -> object:
     """Keep gRPC initialized, by opening a channel that never connects or closes.
 
     When its last channel closes, gRPC shuts down in the background. Older releases crash or hang if
     the process forks during that time."""
-    gevent = sys.modules.get("gevent.monkey")
-    if gevent and gevent.is_module_patched("threading"):
+    if uses_gevent():
         return None  # gRPC's greenlet would keep running, and a forked worker would never exit
     return unwrap(grpc.insecure_channel)("127.0.0.1:1")
 

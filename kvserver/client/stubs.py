@@ -16,7 +16,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.forks import keep_grpc_initialized
+from kvserver.client.forks import keep_grpc_initialized, uses_gevent
 from kvserver.client.waiting import in_thread, is_blocking, monotonic, run, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
@@ -178,6 +178,10 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
 
 
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
+    if uses_gevent():
+        from grpc.experimental.gevent import init_gevent
+
+        init_gevent()  # without it, a waiting call stops all greenlets
     keep_grpc_initialized()
     # Remove a trailing dot, because TLS forbids it (RFC 6066 §3) and etcd rejects it.
     name = (config.tls_server_name or endpoint.host).removesuffix(".")

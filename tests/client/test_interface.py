@@ -517,6 +517,20 @@ etcd.put({key!r}, "")
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
+def test_waiting_for_a_lock_lets_other_greenlets_run(server, key: str) -> None:
+    program = f"""
+from gevent import monkey, spawn_later
+monkey.patch_all()
+from kvserver.client import Client
+with Client({server.client_url!r}, timeout_seconds=60) as etcd:
+    etcd.put({key!r} + "/holder", "")
+    spawn_later(0.5, etcd.delete, {key!r} + "/holder")
+    with etcd.lock({key!r}):
+        pass
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
 def test_error_has_the_servers_code_and_text(etcd: Client, key: str) -> None:
     with pytest.raises(CallFailed) as caught:
         etcd.put(key, "v", lease=77)
