@@ -84,6 +84,12 @@ class JwtTokens:
             raise RevisionAhead
         return identity
 
+    def user_of(self, token: str, revision: int) -> str:
+        try:
+            return self.resolve(token, revision, 0).username
+        except errors.InvalidAuthToken:
+            return ""
+
     def _verify(self, token: str) -> tuple[Identity, float]:
         """Verify the token's signature, and return its identity and its expiry in Unix seconds."""
         try:

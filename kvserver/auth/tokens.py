@@ -43,6 +43,10 @@ class Tokens(Protocol):
         """Return the identity for a token, or raise `InvalidAuthToken`. `revision` is the current
         auth revision."""
 
+    def user_of(self, token: str, revision: int) -> str:
+        """Return the user of a token, or "" if it is invalid. Unlike `resolve`, this doesn't count
+        as a use, so it doesn't renew the token."""
+
     def drop_user(self, username: str) -> None: ...
 
     def clear(self) -> None: ...
@@ -60,6 +64,9 @@ class NoTokens:
 
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
         raise errors.InvalidAuthToken
+
+    def user_of(self, token: str, revision: int) -> str:
+        return ""
 
     def drop_user(self, username: str) -> None: ...
 
@@ -107,6 +114,13 @@ class SimpleTokens:
             identity = Identity(identity.username, revision)
         self._tokens[token] = identity, now + self._ttl_seconds
         return identity
+
+    def user_of(self, token: str, revision: int) -> str:
+        stored = self._tokens.get(token)
+        if stored is None:
+            return ""
+        identity, deadline = stored
+        return identity.username if deadline > self._monotonic() else ""
 
     def _rejection(self, token: str, applied_index: int) -> errors.InvalidAuthToken:
         """Return the error for an unknown token. It is `TokenAhead` if the Raft index in the token

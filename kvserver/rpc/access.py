@@ -98,16 +98,12 @@ class Access:
 
     def user_name(self, metadata: Mapping[str, str | bytes], certificate_name: str) -> str:
         """Return the user of the auth token in `metadata`, or "" if the token is invalid. Return
-        `certificate_name` if there is no token or authentication is disabled."""
+        `certificate_name` if there is no token or authentication is disabled. The token isn't
+        renewed."""
         token = metadata.get("token") or metadata.get("authorization")
         if not self.store.is_enabled or token is None:
             return certificate_name
-        try:
-            text = str(token).removeprefix(BEARER)
-            applied_index = self._apply_loop.applied_index
-            return self.store.tokens.resolve(text, self.store.revision, applied_index).username
-        except errors.InvalidAuthToken:
-            return ""
+        return self.store.tokens.user_of(str(token).removeprefix(BEARER), self.store.revision)
 
     def _resolve(self, token: str) -> Identity:
         store = self.store

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -48,6 +50,32 @@ async def test_clients_are_listed_with_their_load_and_watches(tmp_path: Path) ->
         [watch] = listed.clients[0].watches
         assert (watch.watch_id, watch.key, watch.range_end) == (7, b"/jobs", b"")
         await channel.close()
+
+
+async def test_listing_does_not_renew_the_token_of_a_listed_client(tmp_path: Path) -> None:
+    async with running(tmp_path, auth_token_ttl=1, bcrypt_cost=4) as member:
+        auth = rpc_pb2_grpc.AuthStub(member.channel)
+        await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="secret"))
+        await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
+        await auth.AuthEnable(rpc_pb2.AuthEnableRequest())
+
+        async def sign_in() -> list[tuple[str, str]]:
+            request = rpc_pb2.AuthenticateRequest(name="root", password="secret")
+            return [("token", (await auth.Authenticate(request)).token)]
+
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        async with grpc.aio.insecure_channel(member.address, options=options) as channel:
+            watch = rpc_pb2_grpc.WatchStub(channel).Watch(metadata=await sign_in())
+            await watch.write(rpc_pb2.WatchRequest(create_request={"key": b"k"}))
+            await watch.read()
+            stub = clients_pb2_grpc.ClientsStub(member.channel)
+            async with asyncio.timeout(20):
+                while True:  # until the token has expired, which leaves the watcher without a user
+                    with suppress(grpc.RpcError):  # on a busy machine, the new token expires too
+                        token = await sign_in()
+                        listed = await stub.List(clients_pb2.ClientsRequest(), metadata=token)
+                        if [client.user for client in listed.clients].count("root") < 2:
+                            break
 
 
 async def test_cancelling_a_watch_keeps_its_connection_open(tmp_path: Path) -> None:
