@@ -124,6 +124,21 @@ async def test_full_member_takes_writes_again_after_each_compaction(tmp_path: Pa
         assert member.log.find("clearing the NOSPACE alarm, because there is room again")
 
 
+async def test_alarm_of_a_client_stays_after_the_member_has_cleared_its_own(tmp_path: Path) -> None:
+    async with running(tmp_path, LIMITS, quota_backend_bytes=QUOTA_BYTES) as member:
+        revision = await fill(member, repeat(b"key"))
+        [alarm] = (await member.maintenance.Alarm(rpc.AlarmRequest())).alarms
+        await member.kv.Compact(rpc.CompactionRequest(revision=revision))
+        async with asyncio.timeout(60):
+            while await has_alarm(member):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        await defragmentations(member)
+        request = rpc.AlarmRequest(action="ACTIVATE", memberID=alarm.memberID, alarm="NOSPACE")
+        await member.maintenance.Alarm(request)
+        await defragmentations(member)
+        assert await has_alarm(member)
+
+
 @pytest.mark.parametrize("size", [VALUE_BYTES, 1_400_000])
 async def test_alarm_stays_while_the_live_data_does_not_fit(tmp_path: Path, size: int) -> None:
     async with running(tmp_path, LIMITS, quota_backend_bytes=QUOTA_BYTES) as member:

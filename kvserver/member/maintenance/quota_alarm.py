@@ -52,9 +52,9 @@ class QuotaAlarm:
         self._has_write_over_quota = False
         self._largest_refused_bytes = 0
         self._owns_alarm = False
-        """Whether this member may clear its NOSPACE alarm. True if the member has raised the alarm
-        itself, or after `adopt_active_alarm` has found the alarm active. Otherwise a client has
-        activated the alarm, and a client must clear it."""
+        """Whether this member may clear its NOSPACE alarm. True if the member has raised the
+        current alarm itself, or after `adopt_active_alarm` has found it active. Otherwise a client
+        has activated the alarm, and a client must clear it."""
 
     @property
     def _is_active(self) -> bool:
@@ -116,6 +116,7 @@ class QuotaAlarm:
             return
         if not self._is_active:
             self._largest_refused_bytes = 0
+            self._owns_alarm = False
         elif self._owns_alarm and self.remedy() is Remedy.CLEAR_ALARM:
             sizes = database_sizes(self._storage.backend)
             self._log.info("clearing the NOSPACE alarm, because there is room again", **sizes)
