@@ -4,7 +4,7 @@ A target is the place where a backup is stored: `<connection's directory>/contin
 an admin points the connection at another cluster, the backup continues with the next number. If a
 service outside the console records the backup, that service's URL is the only target.
 
-A period is a range of times and revisions that the backup can restore.
+`kvserver.backup` defines periods and timelines.
 
 If a target can't be read, the functions raise `BackupError` or `OSError`.
 """

@@ -1,8 +1,7 @@
 """Reports which times a connection's continuous backup can restore, and whether it lags or fails.
 
 The state is read from the backup's files and the console's database, so it is also available in
-processes that don't run the backup. A period is a range of times and revisions that the backup has
-recorded. A gap is a range of times that can't be restored."""
+processes that don't run the backup. `kvserver.backup` defines periods and gaps."""
 
 from __future__ import annotations
 

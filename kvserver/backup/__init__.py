@@ -12,15 +12,18 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     verify(moment)
     apply_retention(target, Retention(snapshots=7), now)
 
-A `Runner` copies a cluster's changes to a `Target`, which is a directory or an S3 bucket. Four
+A `Runner` copies a cluster's changes to a `Target`, which is a directory or an S3 bucket. These
 terms describe what a target holds:
 
 - A *series* is what a runner records without a break. It ends when the runner stops, can't reach
-  the cluster for ten seconds, or sees the revision or the clock jump.
+  the cluster for ten seconds, or sees the revision or the clock jump. It begins with a snapshot,
+  or continues another series, its *parent*.
+- The *head* of a series is a small object that says how far the series is complete.
 - A *period* is a snapshot and the series that continue it without a missing revision.
 - A *gap* is a time that can't be restored, because the cluster changed while no series recorded it.
 - A *timeline* is all periods of one history of the data. Another one begins if the cluster may have
-  lost data; `lineage.py` decides that. A person must then choose which one to restore.
+  lost data; `lineage.py` decides that. Two timelines can have the same revision numbers, so a
+  person must choose which one to restore.
 
 Every restore and every check chooses its state, a `Moment`, with `Catalog.find`.
 `Catalog.candidates` lists the timelines between which a person must choose; alerts use that list.

@@ -3,12 +3,7 @@
 `read_catalog` lists a target (the backup's directory or bucket). `Catalog.find` then returns a
 `Moment`: the snapshot and the files of changes that a restore must combine.
 
-- A *series* is what a runner (the backup process) has recorded without a break. Its *head* is a
-  small object that says how far the series goes. Its *parent* is the series that it continues.
-- A *period* is a chain of series that begins with a snapshot and skips no revision.
-- A *timeline* is all periods of one history of the data. A new timeline begins when the cluster was
-  restored or may have lost data, so two timelines can have the same revision numbers.
-"""
+The terms are defined in `__init__.py`."""
 
 from __future__ import annotations
 

@@ -1,12 +1,7 @@
 """Names, writes and reads the objects in a backup's directory or bucket (format 1).
 
-- A *series* is what one backup process has recorded without a break. It begins with a snapshot, or
-  continues another series, its *parent*.
-- The *head* of a series says how far the series is complete. A snapshot that was saved alone is a
-  series without a head.
-- A *timeline* is all series of one history of the data. A new timeline begins when the cluster was
-  restored or may have lost data. It has the number of its first series, and its object says why it
-  began.
+The terms are defined in `__init__.py`. A snapshot that was saved alone is a series without a head.
+A timeline has the number of its first series, and its object says why it began.
 
 The objects have these names:
 

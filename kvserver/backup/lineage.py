@@ -1,13 +1,13 @@
 """Decides whether a cluster continues the history that its backup has stored.
 
 While the backup wasn't recording, the cluster may have been restored or emptied. Its ID doesn't
-show that, because the ID is only a hash of URLs and a token. So before each series (a recording
-without a break), the cluster's keys are compared with the backup at the backup's last revision:
-first with HashKV, and if that proves nothing, by downloading a snapshot. The outcomes are:
+show that, because the ID is only a hash of URLs and a token. So before each series, the
+cluster's keys are compared with the backup at the backup's last revision: first with HashKV, and if
+that proves nothing, by downloading a snapshot. The outcomes are:
 
-1. All keys are equal. The series continues the *period*, a chain of series that skips no revision.
+1. All keys are equal. The series continues the period.
 2. The cluster has compacted that revision, but has evidently kept its data. A new period begins in
-   the same *timeline*, which is one history of the data. All of this must hold:
+   the same timeline. All of this must hold:
    - The cluster hasn't begun a new Raft log.
    - None of its keys contradicts the backup.
    - It still has most of the backup's keys without a lease. A key that was deleted and written
@@ -17,6 +17,8 @@ first with HashKV, and if that proves nothing, by downloading a snapshot. The ou
 A cluster with another ID is accepted only if --restored-from names the old ID, and the cluster's
 Raft log proves a restore. The rule is strict because, from then on, a restore of the newest state
 ignores all timelines with the old ID.
+
+The terms are defined in `__init__.py`.
 """
 
 from __future__ import annotations
@@ -140,14 +142,10 @@ def _why_timeline_ends(catalog: Catalog, sample: Sample, comparison: Comparison)
     """Return why the cluster doesn't continue the newest timeline, or "" if it does."""
     period = catalog.newest()
     last = period.series[-1]
-    if comparison.differs:
+    if comparison.is_compacted and _has_log_gone_back(last, sample):
         return OTHER_DATA
-    if comparison.is_damaged:
-        return DAMAGED
-    if comparison.is_compacted and (comparison.has_new_log or _has_log_gone_back(last, sample)):
-        return OTHER_DATA
-    if comparison.lacks_many_keys:
-        return KEYS_GONE
+    if comparison.why_timeline_ends:
+        return comparison.why_timeline_ends
     for series in catalog.cut_off:
         if series.name > last.name and format.timeline_of(series.name) == period.timeline:
             return "an object that the last changes need was missing"
@@ -229,6 +227,18 @@ class Comparison(NamedTuple):
     """The cluster no longer has the backup's last revision."""
     lacks_many_keys: bool = False
     """At least half of the backup's keys without a lease are gone."""
+
+    @property
+    def why_timeline_ends(self) -> str:
+        """Why the cluster may have lost data, or "" if the comparison shows no loss. Continuous
+        backups and single snapshots share this decision."""
+        if self.differs:
+            return OTHER_DATA
+        if self.is_damaged:
+            return DAMAGED
+        if self.is_compacted and self.has_new_log:
+            return OTHER_DATA
+        return KEYS_GONE if self.lacks_many_keys else ""
 
 
 def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Comparison:

@@ -21,8 +21,7 @@ class Policy:
     """The time between two uploads of changes. The cluster's current revision is read twice in this
     time."""
     unobserved_seconds_max: float = 10.0
-    """If the cluster doesn't answer for longer than this, the current series (a recording without a
-    break) ends."""
+    """If the cluster doesn't answer for longer than this, the current series ends."""
     check_seconds: float = 60.0
     """How often the target is checked and retention is applied; also the longest retry delay."""
     stop_seconds: float = 5.0

@@ -4,12 +4,12 @@ Watch events have no times, and the watch can be far behind. So the backup also 
 regular linearizable reads of the cluster's revision. A revision gets the time at which it was first
 seen, in the watch or in a sample. That time is never earlier than the change itself.
 
-Samples also prove up to which time the uploaded changes are complete. The *head* stores that time
-and the last uploaded revision.
+Samples also prove up to which time the uploaded changes are complete. The head stores that time and
+the last uploaded revision.
 
-A `Recording` covers one *series*, which is a recording without a break. The series ends as soon as
-a revision or a time could be wrong, for example because the clock was set. `lineage.py` then
-decides whether the next series continues it.
+A `Recording` covers one series. The series ends as soon as a revision or a time could be wrong,
+for example because the clock was set. `lineage.py` then decides whether the next series continues
+it. The terms are defined in `__init__.py`.
 """
 
 from __future__ import annotations

@@ -3,12 +3,7 @@
 `apply_retention` first deletes expired snapshots, then the objects that only those snapshots
 needed. It skips a timeline in which it finds a needed object missing or damaged.
 
-- A *series* is what a runner (the backup process) has recorded without a break. Its *head* is a
-  small object that says how far the series goes.
-- A *period* is a chain of series that begins with a snapshot and skips no revision.
-- A *timeline* is all periods of one history of the data. A new timeline begins when the cluster was
-  restored or may have lost data.
-"""
+The terms are defined in `__init__.py`."""
 
 from __future__ import annotations
 

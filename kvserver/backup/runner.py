@@ -1,11 +1,9 @@
 """Runs a continuous backup: records the cluster, retries after failures, and deletes old data.
 
-The runner records one *series* after another. A series is a recording without a break; it ends, for
-example, when the cluster is unreachable. For each series:
+The runner records one series after another (`__init__.py` defines the terms). For each series:
 
 1. The runner checks that no other runner is writing to the target (a directory or a bucket).
-2. `lineage.py` decides whether the cluster continues the stored history, or begins a new history (a
-   *timeline*).
+2. `lineage.py` decides whether the cluster continues the stored timeline, or begins a new one.
 3. A `SeriesWriter` records until the series ends.
 
 If the clock jumps forward by mistake (a *leap*), backups would expire too early. So retention

@@ -1,13 +1,7 @@
 """Copies a cluster's changes, snapshots and users to the backup's target, for one series.
 
-A *series* is a recording without a break. When it ends, for example because the cluster was
-unreachable, the runner (`runner.py`) begins the next series.
-
-- The *parent* is the earlier series that this series continues, if any.
-- The *head* is a small stored object that says how far the series is complete.
-- A *period* is a snapshot and the chain of series that continue it.
-- A *sample* is a reading of the cluster's revision, compact revision and auth revision.
-"""
+When the series ends, the runner (`runner.py`) begins the next one. `__init__.py` defines the terms,
+and `recording.py` explains samples."""
 
 from __future__ import annotations
 

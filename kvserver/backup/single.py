@@ -37,17 +37,14 @@ def _store(
     """Store a snapshot. Raises `ForeignBackup` if the target belongs to another cluster.
 
     If the snapshot contradicts the stored backup, the cluster may have lost data. The snapshot then
-    begins a new timeline (a separate history), so that retention keeps the last snapshot from
-    before the loss."""
+    begins a new timeline, so that retention keeps the last snapshot from before the loss."""
     catalog = read_catalog(target)
     lineage.check_cluster_id(catalog, cluster_id)
     number = timeline = catalog.next_number
     if catalog.periods:
         comparison = lineage.compare(snapshot, file, catalog.newest())
-        if comparison.differs or comparison.has_new_log:
-            lineage.begin_timeline(catalog, lineage.OTHER_DATA)
-        elif comparison.is_damaged:
-            lineage.begin_timeline(catalog, lineage.DAMAGED)
+        if comparison.why_timeline_ends:
+            lineage.begin_timeline(catalog, comparison.why_timeline_ends)
         else:
             timeline = catalog.newest().timeline
     file.seek(0)

@@ -1,8 +1,6 @@
 """Describes a backup's timelines to a person who has to choose which one to restore.
 
-A timeline is one history of the data. The backup begins a new timeline when the cluster was
-restored or may have lost data.
-"""
+The terms are defined in `__init__.py`."""
 
 from __future__ import annotations
 

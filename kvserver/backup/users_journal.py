@@ -1,4 +1,4 @@
-"""Tracks the cluster's users during one series (an uninterrupted run) of a backup, without I/O.
+"""Tracks the cluster's users during one series of a backup, without I/O.
 
 A watch doesn't report changes of users. The backup notices them by polling the users' version, and
 must then download a snapshot, because only a snapshot has the password hashes. So the journal

@@ -4,9 +4,7 @@
 - `verify` restores one state (a `Moment`) to a temporary directory.
 - `find_problems` reads all snapshots, changes and users.
 
-A *series* is a recording without a break. A *period* is a chain of series that begins with a
-snapshot and skips no revision.
-"""
+The terms are defined in `__init__.py`."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ def _delete_surplus_snapshots(target: Target, keep: int) -> None:
     file.
 
     An interrupted backup may have left a damaged snapshot. So older snapshots are deleted only if
-    the newest snapshot of each timeline (a cluster's history between restores) passes its check."""
+    the newest snapshot of each timeline passes its check."""
     catalog = read_catalog(target)
     newest_by_timeline = {period.timeline: period.snapshots[-1] for period in catalog.periods}
     always_kept = newest_by_timeline.values()

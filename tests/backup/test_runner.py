@@ -621,6 +621,24 @@ def test_last_snapshot_before_a_restore_is_kept_if_lost_keys_look_deleted(target
     assert [snapshot.revision for snapshot in read_catalog(target).snapshots] == [last, newest]
 
 
+def test_last_snapshot_of_an_emptied_and_compacted_cluster_is_kept(target, tmp_path: Path) -> None:
+    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
+        client.put("config", "v")
+        last = save_snapshot(client, target)
+        member.kill()
+        shutil.rmtree(member.data_dir)
+        member.start()
+        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
+        for _ in range(5):
+            client.delete("absent")  # an entry without a revision, so the log doesn't look restored
+            client.put("job", "running")
+            client.delete("job")
+        client.compact(client.revision(), physical=True)
+        save_snapshot(client, target)
+    assert apply_retention(target, Retention(snapshots=1), time.time()) == []
+    assert last in read_catalog(target).snapshots
+
+
 def test_snapshots_before_a_damaged_one_are_kept(client: Client, target) -> None:
     first, intact, damaged = (save_snapshot(client, target) for _ in range(3))
     Path(target.url, damaged.name).write_bytes(bytes(damaged.size_bytes))

@@ -6,8 +6,7 @@ The page changes nothing. It offers three ways to recover:
 2. Build a new cluster from a survivor, which is a voter that is still running.
 3. Build a new cluster from a snapshot or from the continuous backup.
 
-In the continuous backup, a timeline is one history of the cluster; for example, a restore begins a
-new timeline. A period is a part of a timeline: a snapshot and the changes that follow it."""
+`kvserver.backup` defines the continuous backup's timelines and periods."""
 
 from __future__ import annotations
 

@@ -1,14 +1,8 @@
 """`kvctl backup`, and the options with which other commands read from a continuous backup.
 
-A continuous backup stores snapshots and the changes between them. This module uses these terms:
+The package `kvserver.backup` defines the terms, such as period and timeline.
 
-- A *moment* is one state that the backup can restore, chosen by its time or its revision.
-- A *period* is one or more snapshots, and the changes that were recorded after them.
-- A *gap* is a time during which the cluster changed, but the backup wasn't recording.
-- A *timeline* is one history of the data. A new timeline begins if the cluster may have lost data.
-- The *catalog* lists the periods that a backup contains.
-
-`kvserver.backup` is imported inside the functions, so that other commands start faster.
+That package is imported inside the functions, so that other commands start faster.
 """
 
 from __future__ import annotations

@@ -162,8 +162,7 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
     summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
-    # A timeline is one history of the cluster's revisions. `candidates` has the last restorable
-    # period of each timeline, so with several, the user must choose which to restore.
+    # `candidates` has one period for each timeline. With several, the user must choose.
     if len(catalog.candidates) > 1:
         ended_period = catalog.candidates[-2]
         summary += (
