@@ -1,3 +1,5 @@
-"""Keydeck's server: an etcd-compatible key-value store. See ARCHITECTURE.md."""
+"""Keydeck's etcd-compatible key-value server, and its client, tools, backup and operator.
+
+ARCHITECTURE.md has a map of the packages."""
 
 __version__ = "0.1.0"

@@ -27,9 +27,9 @@
   // --- the bar that reveals secrets follows a part of the page that htmx has replaced -------------
   document.addEventListener("htmx:afterSwap", ({ detail }) => {
     const html = detail.xhr?.responseText ?? "";
-    const start = html.lastIndexOf('<div id="reveal"');
-    const bar = document.getElementById("reveal");
-    if (start >= 0 && bar) bar.outerHTML = html.slice(start, html.indexOf("</div>", start) + 6);
+    if (!html.includes('id="reveal"')) return;
+    const newBar = new DOMParser().parseFromString(html, "text/html").getElementById("reveal");
+    if (newBar) document.getElementById("reveal")?.replaceWith(newBar);
   });
 
   // --- menus, dialog, toasts, copy -------------------------------------------------------------

@@ -202,8 +202,8 @@ class _Waiters:
             return True
 
     def leave(self, use: _Use) -> list[Session]:
-        """Remove `use` from the waiters. Give up the places that are no longer needed, and return
-        them."""
+        """Stop waiting for the lock. If the client then has more sessions in the lock's queue than
+        it has waiters, end the newest sessions. Return the ended sessions."""
         with self._lock:
             self._adding.discard(use)
             is_stuck = False

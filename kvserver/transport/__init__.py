@@ -1,5 +1,8 @@
 """A server for gRPC over HTTP/2, HTTP/1.1 and WebSockets on one port, independent of etcd's API.
 
+Keydeck has its own HTTP/2 because `grpc.aio` costs about 125 µs per call and this package 2.5 µs,
+and because the same port must also serve HTTP/1.1. The clients use grpcio.
+
 - `acceptor.py` detects the protocol of a new connection.
 - `http2/connection.py` and `http1/connection.py` serve the connection. They pass a `UnaryCall`, a
   `StreamingCall` or an `HttpRequest` to a handler.

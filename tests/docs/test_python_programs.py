@@ -98,6 +98,7 @@ def test_service_stays_registered_until_it_ends(cluster, etcd: Client, start: St
 
 def test_leaders_take_over_and_never_overlap(cluster, etcd: Client, start: Start) -> None:
     def wait_for_run(is_expected: Callable[[bytes], bool] = bool) -> None:
+        eventually(etcd.revision, "the cluster responds")
         since = etcd.revision()
 
         def has_run() -> bool:
@@ -109,7 +110,7 @@ def test_leaders_take_over_and_never_overlap(cluster, etcd: Client, start: Start
     with etcd.watch("scheduler/last-run") as runs:
         hosts = {name.encode(): start("leader.py", name) for name in "ab"}
         wait_for_run()
-        kill_each_member(cluster, lambda: eventually(lambda: wait_for_run() or True, "a run"))
+        kill_each_member(cluster, wait_for_run)
         first = etcd.leader("elections/scheduler")
         hosts[first.value].send_signal(signal.SIGSTOP)
         etcd.revoke_lease(first.lease)

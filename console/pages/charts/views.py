@@ -134,9 +134,9 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     form = PeriodForm(request, request.GET)
     now = int(time())
     chosen = form.cleaned_data if form.is_valid() else {}
-    name = chosen.get("span") or DEFAULT_SPAN
+    span_name = chosen.get("span") or DEFAULT_SPAN
     until = min(chosen.get("until") or now, now)
-    _, span_seconds = SPANS[name]
+    _, span_seconds = SPANS[span_name]
     _, span_seconds_max = SPANS["90d"]
     first = chosen.get("first") or until - span_seconds
     first = max(first, until - span_seconds_max)
@@ -159,16 +159,16 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     ]
     if member:
         charts = member_charts([sample for sample in slot_samples if sample.member == member], span)
-        url = page_url(cluster, "member", member=member, span=name)
+        url = page_url(cluster, "member", member=member, span=span_name)
     else:
         charts = charts_of(slot_samples, span, size, quota)
-        url = page_url(cluster, "over_time", span=name)
+        url = page_url(cluster, "over_time", span=span_name)
     includes_now = span.until > now
     return {
         "charts_url": url,
-        "span": name,
+        "span_name": span_name,
         "is_zoomed": is_zoomed,
-        "period": span,
+        "span": span,
         "spans": [(key, label) for key, (label, _) in SPANS.items()],
         "charts": [chart for chart in charts if not chart.is_empty],
         "timeline": json.dumps(
