@@ -55,11 +55,16 @@ class FatalError(KeydeckError):
     do."""
 
 
-class DamagedDatabase(FatalError):
+class DamagedData(FatalError):
+    """The member can't continue with its data. The message only says what is damaged, because the
+    remedy depends on the other members (`app/remedy.py`)."""
+
+
+class DamagedDatabase(DamagedData):
     """The database file doesn't hold what was written to it."""
 
 
-class DamagedLog(FatalError):
+class DamagedLog(DamagedData):
     """The WAL and the snapshot files don't hold what was written to them."""
 
 

@@ -14,6 +14,7 @@ from console.web import help as console_help
 from console.web import setup_errors
 from kvserver import guides
 from kvserver.app import command as server
+from kvserver.app import remedy
 from kvserver.tools.kvctl import advice
 from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl import main as kvutl
@@ -22,7 +23,8 @@ from tests.tools.cli.calling import call
 TABLES = (server.GUIDES, kvutl.GUIDES, console_help.GUIDES, setup_errors.GUIDES)
 LINKS = {link for table in TABLES for link in table.values()}
 LINKS |= {entry.guide for entry in advice.ADVICE if entry.guide}
-LINKS |= {check.GUIDE, guides.for_finding("quorum-lost")}
+LINKS |= {check.SELF_REPAIR.guide, guides.for_finding("quorum-lost")}
+LINKS |= {value.guide for value in vars(remedy).values() if isinstance(value, remedy.Remedy)}
 
 
 @pytest.mark.parametrize("link", sorted(LINKS))

@@ -56,7 +56,6 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StartingPoint, StoredLog, open_starting_point
 from kvserver.storage.wal.end_file import EndFile, read_end
-from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SegmentName, has_segments
 from kvserver.storage.wal.wal import Wal
@@ -157,8 +156,7 @@ def recover(
     elif stored or end or backend.applied_position.consistent_index:
         raise DamagedLog(
             f"{directory!r} holds a member's data but {wal_dir!r} holds no log: the "
-            f"write-ahead log is missing. Is --wal-dir right? If the log is lost: "
-            f"{RECOVERY_ADVICE}"
+            "write-ahead log is missing, or --wal-dir is wrong"
         )
     else:
         recovered = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
@@ -191,7 +189,7 @@ def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_d
             raise FatalError(
                 f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
                 f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
-                "there and start again; the member then gets its data from the others"
+                "there and start again"
             )
 
 
@@ -372,18 +370,18 @@ def check_indexes(point: StoredLog, applied: int) -> None:
     if applied < snapshot_index:
         raise DamagedDatabase(
             f"the backend (index {applied}) does not match with snapshot (index {snapshot_index}): "
-            "the backend's file was lost or replaced. Restore this member from a snapshot"
+            "the backend's file was lost or replaced"
         )
     commit = point.contents.hard_state.commit
     if applied > last:
         raise DamagedLog(
             f"the backend has applied entry {applied}, but the log ends at {last}: the write-ahead "
-            f"log was damaged or replaced. {RECOVERY_ADVICE}"
+            "log was damaged or replaced"
         )
     if commit > last:
         raise DamagedLog(
             f"entry {commit} is committed, but the log ends at {last}: the write-ahead log was "
-            f"damaged or replaced. {RECOVERY_ADVICE}"
+            "damaged or replaced"
         )
 
 

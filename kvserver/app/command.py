@@ -18,10 +18,11 @@ import uvloop
 from kvserver import guides
 from kvserver.app.convert import NotConverted
 from kvserver.app.listeners import Listeners
+from kvserver.app.remedy import choose_remedy
 from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
-from kvserver.errors import FatalError, KeydeckError
+from kvserver.errors import DamagedData, FatalError, KeydeckError
 from kvserver.http.repair_app import RepairApp, RepairProgress
 from kvserver.limits import GIL_SWITCH_SECONDS
 from kvserver.observability.logs import Logger
@@ -127,6 +128,7 @@ async def serve(config: Config, log: Logger) -> int | None:
 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number)
+    layout = DataDir.at(config.data_dir, config.wal_dir)
     server: MemberServer | None = None
     damage: FatalError | None = None
     code: int | None = 0
@@ -137,19 +139,18 @@ async def serve(config: Config, log: Logger) -> int | None:
     except DAMAGE as error:
         damage = error
     except (KeydeckError, OSError) as error:
-        layout = DataDir.at(config.data_dir, config.wal_dir)
         # On a full disk, delete files only while a leader is repairing this member. Otherwise the
         # files might be the only copy of the data.
         may_delete = server is not None and server.is_being_repaired
         has_room = may_delete and make_room(RealFileSystem(), layout, error, log)
-        code = None if has_room else _log_failure(log, error)
+        code = None if has_room else _log_failure(log, error, layout)
     if server is not None:
         await server.stop()
     if damage is not None:
         try:
             await _until_stopped(_repair(config, log, damage), stopping)
         except (KeydeckError, OSError) as error:
-            return _log_failure(log, error)
+            return _log_failure(log, error, layout)
         code = None
     if received_signals and code != EXIT_FAILED:
         return -received_signals[0]
@@ -162,14 +163,19 @@ def _guide_field(error: Exception) -> dict[str, str]:
     return {"guide": guides.command(links[0])} if links else {}
 
 
-def _log_failure(log: Logger, error: Exception) -> int:
+def _log_failure(log: Logger, error: Exception, layout: DataDir) -> int:
+    message = f"the member stops: {error}"
     fields = _guide_field(error)
-    if DISK_FULL.search(str(error)):
+    if isinstance(error, DamagedData):
+        remedy = choose_remedy(read_record(RealFileSystem(), layout.member))
+        message += f". {remedy.text}"
+        fields["guide"] = guides.command(remedy.guide)
+    elif DISK_FULL.search(str(error)):
         fields["advice"] = (
             "Enlarge the disk or make room, and start again. If the other members are healthy, "
             "files named *.damaged can be deleted"
         )
-    log.fatal(f"the member stops: {error}", error=type(error).__name__, **fields)
+    log.fatal(message, error=type(error).__name__, **fields)
     return EXIT_FAILED
 
 

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from kvserver.app.bootstrap import check_and_adopt_wal_ids, map_bytes, with_members
 from kvserver.apply.command import Kind, decode_command
-from kvserver.errors import FatalError, RequestError
+from kvserver.errors import DamagedData, FatalError, RequestError
 from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.member.applying.conf_changes import change_membership
 from kvserver.membership import Membership
@@ -68,7 +68,6 @@ from kvserver.storage.member_record import MemberRecord, read_record
 from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
 from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point, read_stored_log
 from kvserver.storage.wal.end_file import read_end
-from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.segment import has_segments
 
@@ -182,10 +181,7 @@ def _conversion(
     """Lock the WAL, and yield its contents and the path for the new database. The new database
     replaces the old one when the block ends. If the block fails, raise `NotConverted`."""
     if not has_segments(fs, layout.wal):
-        raise FatalError(
-            f"{layout.wal!r} holds no log. Is --wal-dir right? If the log is lost: "
-            f"{RECOVERY_ADVICE}"
-        )
+        raise DamagedData(f"{layout.wal!r} holds no log: it is lost, or --wal-dir is wrong")
     snapshotter = Snapshotter(fs, layout.snap, log)
     end = read_end(fs, layout.member)
     point = open_starting_point(fs, layout.wal, snapshotter, synced=end, log=log)
@@ -221,18 +217,15 @@ def _source_database_path(
     snapshot_index = point.snapshot_index
     last = point.last_index
     if applied > last:
-        raise FatalError(
-            f"the database has applied entry {applied}, but the log ends at {last}. "
-            f"{RECOVERY_ADVICE}"
-        )
+        raise DamagedData(f"the database has applied entry {applied}, but the log ends at {last}")
     if applied >= snapshot_index:
         return layout.database
     received = os.path.join(layout.snap, snapshot_db_name(snapshot_index))
     if fs.exists(received):
         return received
-    raise FatalError(
+    raise DamagedData(
         f"the database (index {applied}) does not match with snapshot (index {snapshot_index}): it "
-        "was lost or replaced. Restore this member from a snapshot"
+        "was lost or replaced"
     )
 
 

@@ -98,7 +98,7 @@ def check_repaired(
             "the other members have lost this member's history during its repair. Its data is in "
             "the files named *.damaged: keep them. If the others have started with empty or old "
             "data directories, stop them, and restore their directories or a backup. In any case, "
-            "remove this member and add it again with an empty data directory"
+            "replace this member"
         )
 
 

@@ -20,11 +20,13 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import count
 
+from kvserver import guides
 from kvserver.app.bootstrap import refuse_unmounted, with_members
 from kvserver.app.known_history import HistoryMismatch, KnownHistory, ReadTable
 from kvserver.app.new_cluster import other_peer_urls
+from kvserver.app.remedy import others_form_majority
 from kvserver.config import Config
-from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
+from kvserver.errors import DamagedData, DamagedDatabase, DamagedLog, FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
 from kvserver.membership import Member
 from kvserver.observability.logs import Logger
@@ -60,10 +62,6 @@ DISCARDING = 2**64 - 1
 
 It is recorded as the WAL's end while the files are set aside. If the member crashes meanwhile, its
 log looks truncated at the next start, so the repair continues."""
-NO_MAJORITY_ADVICE = (
-    "Nothing was changed. If another member has intact data, start it with --force-new-cluster. "
-    "Otherwise restore a backup, or copy what is intact with `kvutl salvage`"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,14 +80,15 @@ class SelfRepair:
     async def run(self, damage: FatalError) -> None:
         """Prepare the data directory for a start that gets all data from the leader. Waits until
         the other members have a quorum. Raises `FatalError`, and changes nothing, if the member
-        must not or cannot be repaired."""
+        must not or cannot be repaired. That is a `DamagedData` if it needs another remedy."""
         record = read_record(self.fs, self.layout.member)
         end = read_end(self.fs, self.layout.member)
+        reason = str(damage)
+        if record is not None:
+            self._refuse_other_wal_directory(record, reason)
         may_repair = self.config.self_repair and not self.config.force_new_cluster
         if not may_repair or record is None or end is None:
             raise damage
-        reason = str(damage).split(". ")[0]  # omit the advice for a manual repair
-        self._refuse_other_wal_directory(record, reason)
         if end.sequence != DISCARDING:
             self._refuse_repeated_damage(record, reason)
             refuse_unmounted(self.fs, self.layout.member, record, self.layout.wal)
@@ -97,7 +96,7 @@ class SelfRepair:
             layout = self.layout
             history = await asyncio.to_thread(KnownHistory.read, fs, layout, self.read_table)
             history = replace(history, commit_index=max(history.commit_index, record.lost_index))
-            members = await self._wait_for_majority(record, history, end.term, damage, reason)
+            members = await self._wait_for_majority(record, history, end.term, reason)
             self.log.error("repairing this member from the others", damage=reason)
             part = "database" if isinstance(damage, DamagedDatabase) else "log"
             repairs = (*record.repairs, Repair(self.clock.wall(), part))[-REPAIRS_MAX:]
@@ -120,30 +119,22 @@ class SelfRepair:
         since = self.clock.wall() - REPAIR_PERIOD_DAYS * 86_400
         recent_repairs = [repair for repair in record.repairs if repair.wall_seconds > since]
         if len(recent_repairs) >= REPAIRS_MAX:
-            raise FatalError(
+            raise DamagedData(
                 f"{reason}. This member was already repaired {REPAIRS_MAX} times in "
-                f"{REPAIR_PERIOD_DAYS} days: replace its disk. Then remove the member from its "
-                "cluster, and add it again with an empty data directory"
+                f"{REPAIR_PERIOD_DAYS} days, so it needs a new disk"
             )
 
     # -- the other members
 
     async def _wait_for_majority(
-        self,
-        record: MemberRecord,
-        history: KnownHistory,
-        term: int,
-        damage: FatalError,
-        reason: str,
+        self, record: MemberRecord, history: KnownHistory, term: int, reason: str
     ) -> tuple[Member, ...]:
         """Ask the other members to begin a later Raft term than `term`, this member's last term.
         Wait until they have committed an entry in the later term, and return their member list.
 
-        `damage` and its first sentence, `reason`, are only used in messages."""
+        `reason` describes the damage, for messages."""
         identity = Identity(record.member_id, record.cluster_id)
         other_peers = [peer for peer in record.peers if peer.id != record.member_id]
-        voters = [peer for peer in record.peers if not peer.is_learner]
-        other_voters = [peer for peer in other_peers if not peer.is_learner]
         attempts = count()
         urls = [url for peer in other_peers for url in peer.peer_urls]
         # Also try the URLs in --initial-cluster, because the other members may have moved while
@@ -154,17 +145,18 @@ class SelfRepair:
                 members = await self._checked_members(url, record, history, reason)
                 if await end_term(self.client, identity, members, term):
                     return members
-            if len(other_voters) <= len(voters) // 2:
-                raise FatalError(
-                    f"{str(damage).rstrip('.')}. This member can't be repaired from others, "
-                    f"because its cluster has no majority without it. {NO_MAJORITY_ADVICE}"
+            if not others_form_majority(record):
+                raise DamagedData(
+                    f"{reason}. This member can't repair itself, because its cluster has no "
+                    "majority without it"
                 )
             if next(attempts) % ATTEMPTS_PER_LOG_MESSAGE == 0:
                 self.log.error(
                     "this member is damaged, and waits for a healthy majority to repair it",
                     damage=reason,
-                    advice="Start the other members if you can. If they have new addresses, list "
-                    f"those in --initial-cluster. {NO_MAJORITY_ADVICE}",
+                    advice="Start the other members. If they have new addresses, list those in "
+                    "--initial-cluster",
+                    guide=guides.command("damage#a-member-repairs-itself"),
                 )
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -194,9 +186,8 @@ class SelfRepair:
             raise FatalError(
                 f"{reason}. This member isn't repaired, because it may have data that the others "
                 f"lack: {error}. Nothing was changed. If they have started with empty or old data "
-                "directories, stop them, and restore their directories or use `kvutl salvage` "
-                "here. If their data is right, remove this member and add it again with an empty "
-                "data directory"
+                "directories, stop them, and restore their directories or salvage this member's "
+                "data. If their data is right, replace this member"
             ) from None
         self._check_disks(database_bytes, log_bytes, reason)
         return members
@@ -243,8 +234,7 @@ class SelfRepair:
             if needed > free:
                 raise FatalError(
                     f"{reason}. A repair needs {needed} bytes of free space in {directory!r}, but "
-                    f"there are {free}. Nothing was changed. Make room and start again, or remove "
-                    "this member and add it again with an empty data directory"
+                    f"there are {free}. Nothing was changed. Make room and start again"
                 )
 
     def _try_writing(self, directory: str) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvserver.auth.identity import NOBODY, Identity
-from kvserver.errors import FatalError
+from kvserver.errors import DamagedData, FatalError
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
 from kvserver.wire.decoding import decode_trusted
 from kvserver.wire.internal_request import (
@@ -101,9 +101,9 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     if envelope.HasField("v2"):
         return Kind.LEGACY, _validate_legacy(envelope.v2, index), NOBODY
     if not envelope.ID and not envelope.HasField("header"):
-        raise FatalError(
+        raise DamagedData(
             f"log entry {index} holds a request without an ID, which no member proposes; the "
-            "log is damaged: restore this member from its peers or a snapshot"
+            "log is damaged"
         )
     identity = _identity_in(envelope.header, invalid_strings)
     for field, value in envelope.ListFields():
@@ -155,8 +155,7 @@ def _decode_legacy(data: bytes, index: int) -> legacy_pb2.Request:
 
 def _validate_legacy(request: legacy_pb2.Request, index: int) -> legacy_pb2.Request:
     if request.Method not in ("QGET", "SYNC", "PUT", "POST", "DELETE"):
-        raise FatalError(
-            f"log entry {index} is neither a command nor a legacy request; the log is damaged: "
-            "restore this member from its peers or a snapshot"
+        raise DamagedData(
+            f"log entry {index} is neither a command nor a legacy request; the log is damaged"
         )
     return request

@@ -366,7 +366,7 @@ def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
         return
     raise DataDirError(
         f"{layout.database!r} exists, but {FORMAT_NAME!r} is missing: part of this data "
-        "directory was removed. Restore it, or start with an empty directory"
+        "directory was removed"
     )
 
 

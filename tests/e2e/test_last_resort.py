@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.app.remedy import SALVAGE
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.clusters import SECONDS_MAX, cluster_of
 from tests.support.members.servers import KEYDECK_COMMAND, PROGRAMS
@@ -32,7 +33,7 @@ def test_database_of_a_member_with_a_damaged_wal_can_be_restored(
             process.log_path.unlink()
             process.spawn()
             assert process.wait_exit(SECONDS_MAX) == 1
-            assert "member/snap/db --skip-hash-check" in process.log()
+            assert SALVAGE.text in process.log()
 
         copy = shutil.copy(process.data_dir / "member/snap/db", tmp_path / "copy.db")
         assert kvutl(["snapshot", "status", str(copy)]) == 0

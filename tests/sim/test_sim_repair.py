@@ -175,19 +175,19 @@ def test_damaged_member_changes_nothing_until_there_is_a_majority(scripted: Scri
     scripted.run(20.0)
     assert contents(machine) == before
     advice = [line for line in scripted.world.lines or () if "waits for a healthy" in line]
-    assert "--force-new-cluster" in advice[0] and "kvutl salvage" in advice[0]
+    assert "Start the other members" in advice[0]
     other.start()
     start_and_expect_data(scripted, machine)
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_damaged_member_that_every_majority_needs_stops_with_advice(size: int) -> None:
+def test_damaged_member_that_every_majority_needs_stops(size: int) -> None:
     with closing(cluster_with_data(size)) as scripted:
         machine = scripted.machines[0]
         crash_and_damage(machine, kind=ZEROED_END)
         before = contents(machine)
         machine.start()
-        with pytest.raises(Violation, match=r"restore a backup, or .* `kvutl salvage`"):
+        with pytest.raises(Violation, match="has no majority without it"):
             scripted.run(10.0)
         assert contents(machine) == before
 
@@ -481,7 +481,7 @@ def test_repeated_damage_stops_the_member_and_keeps_one_set_of_files(scripted: S
     assert record and [repair.part for repair in record.repairs] == ["database"] * REPAIRS_MAX
     crash_and_damage(machine)
     machine.start()
-    with pytest.raises(Violation, match="replace its disk"):
+    with pytest.raises(Violation, match="needs a new disk"):
         scripted.run(10.0)
 
 

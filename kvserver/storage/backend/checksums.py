@@ -41,15 +41,9 @@ JOINED_BYTES_MAX: Final = 2000
 """Rows up to this size are verified together: copying them costs less than a call for each."""
 _WITHOUT_TRAILER: Final = itemgetter(slice(-TRAILER_BYTES))
 
-RESTORE_HINT: Final = (
-    "Restore this member from a backup, or remove its data directory and add it to the cluster "
-    "again as a new member. If it has the only copy of the data, `kvutl salvage` saves what "
-    "is intact."
-)
-
 
 def damaged(reason: str) -> DamagedDatabase:
-    return DamagedDatabase(f"the database is damaged: {reason}. {RESTORE_HINT}")
+    return DamagedDatabase(f"the database is damaged: {reason}")
 
 
 class Checksum:

@@ -34,7 +34,7 @@ from kvserver.storage.backend.api import (
     UpcomingRecords,
 )
 from kvserver.storage.backend.check import check_file, has_content
-from kvserver.storage.backend.checksums import CHECKSUMS, RESTORE_HINT, checked_records, damaged
+from kvserver.storage.backend.checksums import CHECKSUMS, checked_records, damaged
 from kvserver.storage.backend.defragment import CloseJob, DefragmentJob
 from kvserver.storage.backend.environment import (
     Environment,
@@ -364,9 +364,7 @@ class LmdbBackend:
     def adopt(self, path: str) -> Job:
         assert self._job is None
         if not os.path.exists(path):
-            raise FatalError(
-                f"the received database {path} is gone, so it can't be installed. {RESTORE_HINT}"
-            )
+            raise FatalError(f"the received database {path} is gone, so it can't be installed")
         old = self._environment
         replacement = Environment(path, self._map_size_bytes)
         with lmdb_errors(f"cannot replace the backend with {path}"):

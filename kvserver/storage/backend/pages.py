@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from kvserver.errors import DamagedDatabase
 from kvserver.platform.system import BAD_SECTOR
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.checksums import RESTORE_HINT, damaged
+from kvserver.storage.backend.checksums import damaged
 
 MAGIC: Final = 0xBEEFC0DE
 META_PAGES: Final = 2
@@ -99,7 +99,7 @@ def newest_meta(descriptor: int) -> Meta:
     even = read_meta(descriptor, 0)
     odd = read_meta(descriptor, 1)
     if even is None or odd is None:
-        raise DamagedDatabase(f"the file is damaged or isn't a Keydeck database. {RESTORE_HINT}")
+        raise DamagedDatabase("the file is damaged or isn't a Keydeck database")
     # LMDB writes transactions with even numbers to page 0, and the others to page 1.
     are_consecutive = abs(even.transaction - odd.transaction) == 1 and not even.transaction % 2
     is_new_file = even.transaction == 0 and odd.transaction == 0

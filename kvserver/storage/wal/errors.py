@@ -4,18 +4,6 @@ from __future__ import annotations
 
 from kvserver.errors import DamagedLog, FatalError
 
-RECOVERY_ADVICE = (
-    "Remove this member from its cluster and add it again with an empty data directory, or restore "
-    "a snapshot. If you can do neither, `kvutl snapshot restore DATA-DIR/member/snap/db "
-    "--skip-hash-check --data-dir NEW --name NAME --initial-cluster NAME=PEER-URL "
-    "--initial-advertise-peer-urls PEER-URL --new-cluster` makes a new cluster "
-    "of this member's database, which may lack the latest writes."
-)
-RESTORE_ADVICE = (
-    "The log is damaged in a way that a crash can't cause; don't delete files from it. "
-    f"{RECOVERY_ADVICE}"
-)
-
 
 class WalError(FatalError):
     """The base class of the WAL's errors."""
@@ -29,7 +17,7 @@ class WalFileNotFound(WalDamaged):
     """A WAL segment that is needed to read the log from the requested index is missing."""
 
     def __init__(self, detail: str) -> None:
-        super().__init__(f"wal: file not found: {detail}. {RECOVERY_ADVICE}")
+        super().__init__(f"wal: file not found: {detail}")
 
 
 class WalExists(WalError):
@@ -50,7 +38,7 @@ class WalCorrupt(WalDamaged):
     """The log contains bytes that can't be the result of a crash (spec/storage.md §2.5)."""
 
     def __init__(self, what: str, path: str, offset: int) -> None:
-        super().__init__(f"{what} in {path!r} at position {offset}. {RESTORE_ADVICE}")
+        super().__init__(f"{what} in {path!r} at position {offset}")
         self.path = path
         self.offset = offset
 

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from kvserver.proto import legacy_pb2, raft_pb2, record_pb2
 from kvserver.raft.codec import conf_state_message, conf_state_value
 from kvserver.raft.types import ConfState, Entry, EntryType, HardState
-from kvserver.storage.wal.errors import RESTORE_ADVICE, WalError
+from kvserver.storage.wal.errors import WalDamaged
 from kvserver.wire.raftpb import entry_type_of
 
 ENTRY_TYPES: Final = tuple(EntryType)
@@ -42,11 +42,11 @@ def encode_metadata(metadata: WalMetadata) -> bytes:
 
 
 def decode_metadata(data: bytes) -> WalMetadata:
-    """Decode the data of a metadata record. Raises `WalError` if it is malformed."""
+    """Decode the data of a metadata record. Raises `WalDamaged` if it is malformed."""
     try:
         message = legacy_pb2.Metadata.FromString(data)
     except DecodeError:
-        raise WalError(f"wal: unreadable metadata. {RESTORE_ADVICE}") from None
+        raise WalDamaged("wal: unreadable metadata") from None
     return WalMetadata(message.NodeID, message.ClusterID)
 
 

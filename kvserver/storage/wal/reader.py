@@ -27,7 +27,6 @@ from kvserver.raft.types import Entry, HardState
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.end_file import WalEnd
 from kvserver.storage.wal.errors import (
-    RESTORE_ADVICE,
     SnapshotMismatch,
     SnapshotNotFound,
     WalCorrupt,
@@ -172,11 +171,11 @@ class LogReader:
             self.read_file(fs, path, is_last=name is segments[-1])
         if synced and (name.sequence, self.offset) < (synced.sequence, synced.offset):
             reason = f"wal: synced records are missing after position {self.offset} of {path!r}"
-            raise WalDamaged(f"{reason}. {RESTORE_ADVICE}")
+            raise WalDamaged(reason)
         contents = self.finish()
         # The log is long enough, but it must also have reached the term of the last sync.
         if synced and synced.offset and contents.hard_state.term < synced.term:
-            raise WalDamaged(f"wal: {directory!r} holds an old copy of the log. {RESTORE_ADVICE}")
+            raise WalDamaged(f"wal: {directory!r} holds an old copy of the log")
         return contents
 
     def read_file(self, fs: FileSystem, path: str, *, is_last: bool) -> None:
@@ -188,7 +187,7 @@ class LogReader:
             if error.errno not in BAD_SECTOR:
                 raise
             reason = f"wal: cannot read {path!r}: {error.strerror}"
-            raise WalDamaged(f"{reason}. {RESTORE_ADVICE}") from error
+            raise WalDamaged(reason) from error
         except WalTorn as torn:
             if not torn.offset:
                 raise WalCorrupt("wal: a segment has no header records", path, 0) from None
@@ -213,8 +212,7 @@ class LogReader:
         """Return the contents. Raises `SnapshotNotFound` if the snapshot's record wasn't read."""
         if not self._has_found_snapshot:
             raise SnapshotNotFound(
-                f"wal: snapshot not found: no record of index {self._at_index} "
-                f"term {self._at_term}. {RESTORE_ADVICE}"
+                f"wal: snapshot not found: no record of index {self._at_index} term {self._at_term}"
             )
         return self.contents
 
@@ -285,7 +283,7 @@ class LogReader:
             if record.term != self._at_term:
                 raise SnapshotMismatch(
                     f"wal: snapshot mismatch: index {record.index} has term {record.term} in the "
-                    f"log and {self._at_term} in the snapshot. {RESTORE_ADVICE}"
+                    f"log and {self._at_term} in the snapshot"
                 )
             self._has_found_snapshot = True
             entries = self.contents.entries

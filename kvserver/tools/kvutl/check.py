@@ -24,6 +24,7 @@ from kvserver.app.bootstrap import (
     check_indexes,
     refuse_unmounted,
 )
+from kvserver.app.remedy import REPLACE, Remedy, choose_remedy
 from kvserver.errors import DamagedDatabase, DamagedLog
 from kvserver.proto import kv_pb2, lease_pb2
 from kvserver.storage.backend.api import Pair
@@ -59,12 +60,8 @@ from kvserver.tools.kvutl.database import (
 from kvserver.tools.kvutl.options import path_argument, utl_command
 
 PROBLEMS_MAX = 20
-GUIDE = "recovery#a-member-doesnt-start"
-ADVICE = (
-    "Restart the member: if the other members have a quorum, it repairs itself from their data. "
-    "If the problem remains, remove the member and add it again with an empty data directory. "
-    "If the cluster has only one or two members, restore a backup (kvutl snapshot restore), or "
-    "salvage the intact data (kvutl salvage)"
+SELF_REPAIR = Remedy(
+    "Start the member: it repairs itself from the other members", "damage#a-member-repairs-itself"
 )
 
 
@@ -84,12 +81,19 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
             print("  … and perhaps more")
             break
     if problems:
-        print(f"→ {ADVICE}")
-        if sys.stdout.isatty():
-            print(f"→ Guide: {guides.command(GUIDE)}")
+        if os.path.isdir(path):
+            _print_remedy(DataDir.at(path))
         click.get_current_context().exit(EXIT_FAILED)
     reject_diverged(RealFileSystem(), DataDir.at(path))
     print("OK")
+
+
+def _print_remedy(layout: DataDir) -> None:
+    remedy = choose_remedy(read_record(RealFileSystem(), layout.member))
+    if remedy is REPLACE:  # a member only asks to be replaced after it has tried a repair
+        remedy = SELF_REPAIR
+    print(f"→ {remedy.text}")
+    print(f"→ Guide: {guides.command(remedy.guide)}")
 
 
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
@@ -105,7 +109,7 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
             log = _read_log(fs, layout)
             print(f"log: {len(log.contents.entries)} entries, up to index {log.last_index}")
         except DamagedLog as error:
-            yield f"The write-ahead log can't be read: {_without_advice(error)}"
+            yield f"The write-ahead log can't be read: {error}"
     try:
         applied_index = 0
         members: list[bytes] = []
@@ -121,7 +125,7 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
         if log is not None:
             yield from _compare_log_with_database(fs, layout, log, applied_index, members)
     except (DamagedDatabase, ImageError, CommandFailed) as error:
-        yield f"The database can't be read: {_without_advice(error)}"
+        yield f"The database can't be read: {error}"
 
 
 def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
@@ -165,14 +169,10 @@ def _compare_log_with_database(
         if not has_log_grown:
             check_indexes(log, applied_index)
     except (DamagedDatabase, DamagedLog) as error:
-        yield f"The database doesn't match the log: {_without_advice(error)}"
+        yield f"The database doesn't match the log: {error}"
     member = f"{decode_metadata(log.contents.metadata).node_id:x}"
     if members and member.encode() not in members:
         print(f"! The database doesn't list member {member}: it was removed, or is catching up")
-
-
-def _without_advice(error: Exception) -> str:
-    return str(error).split(". ")[0]  # the advice follows the first sentence
 
 
 def check_records(database: Database, *, is_backup: bool = False) -> Iterator[str]:

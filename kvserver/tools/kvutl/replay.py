@@ -75,7 +75,7 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
         if end is not None and end.lost_term and last_term <= end.lost_term:
             problem = "the member hasn't finished its repair"
     except (WalDamaged, FileNotFoundError) as error:
-        problem = str(error).split(". ")[0]  # drop the advice after the first sentence
+        problem = str(error)
     contents = reader.contents
     if contents.entries and contents.entries[0].term < term:
         contents.entries.clear()  # a later leader's snapshot has replaced them

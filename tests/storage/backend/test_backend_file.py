@@ -76,7 +76,7 @@ def opened_rows(path: Path) -> list[Pair] | None:
     try:
         backend = LmdbBackend(str(path), MAP_SIZE_BYTES)
     except FatalError as error:
-        assert "damaged" in str(error) and "Restore this member" in str(error)
+        assert "damaged" in str(error)
         return None
     rows = [pair for piece in backend.scan_all() for pair in piece]
     backend.close()
