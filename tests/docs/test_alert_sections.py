@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import yaml
 
 from console.domain.alerts import BACKUP_KINDS
+from kvserver import guides
 from kvserver.admin.health.diagnosis import NO_STATUS_FINDINGS, SLOW_SECONDS
 from tests.support.programs.etcd_binaries import REPOSITORY
 
@@ -40,3 +41,14 @@ def test_sections_of_the_page_on_alerts_are_the_kinds_of_alerts() -> None:
         *(f"slow-{name}" for name in SLOW_SECONDS),
         *prometheus_alerts(),
     }
+
+
+def test_recipes_that_alerts_link_to_begin_with_clusters_of_keydeck_init() -> None:
+    """Such a cluster has no flags, data directories or CAs that its administrator handles."""
+    page = (REPOSITORY / "docs/alerts.md").read_text()
+    for topic, anchor in sorted(set(re.findall(r"\(guides/([\w-]+)\.md#?([\w-]*)\)", page))):
+        sections = guides.sections(guides.topics()[topic])
+        [text] = [part.text for part in sections if part.anchor == (anchor or sections[0].anchor)]
+        step = re.search(r"(?m)^(\$ )?(kvserver|kvutl|openssl|issue|kvctl member) ", text)
+        if step and topic not in ("production", "kubernetes"):
+            assert "keydeck init" in text[: step.start()], f"{topic}#{anchor}"

@@ -17,6 +17,7 @@ from tests.support.programs.installation import CONSTRAINTS, installed_wheel
 TEXT = (REPOSITORY / "docs/guides/production.md").read_text()
 BLOCKS = [one.code for one in read_examples(TEXT) if "covered by" not in one.options]
 NEXT_VERSION = "99.0.0"
+OTHER_BUILD = "Another build of Keydeck"
 
 
 def recipe(application: str) -> list[str]:
@@ -25,22 +26,28 @@ def recipe(application: str) -> list[str]:
     return [example.code for example in read_examples(section)]
 
 
-def replace_with_next_release(wheels: Path) -> None:
-    """Give Keydeck's wheel a higher version, and a changed unit."""
+def block_with(word: str) -> str:
+    """Return the first code block that contains `word`."""
+    return next(block for block in BLOCKS if word in block)
+
+
+def replace_with_other_build(wheels: Path, version: str) -> None:
+    """Give Keydeck's wheel `version`, and a member's unit that is described as `OTHER_BUILD`."""
 
     def renamed(text: str) -> str:
-        return text.replace(__version__, NEXT_VERSION)
+        return text.replace(__version__, version)
 
     [path] = wheels.glob("keydeck-*.whl")
-    with ZipFile(path) as old, ZipFile(wheels / renamed(path.name), "w") as new:
+    original = path.rename(wheels / "original.zip")
+    with ZipFile(original) as old, ZipFile(wheels / renamed(path.name), "w") as new:
         for name in old.namelist():
             content: bytes | str = old.read(name)
             if name.endswith(("METADATA", "RECORD", "kvserver/__init__.py")):
                 content = renamed(old.read(name).decode())
             elif name.endswith("keydeck.service"):
-                content = old.read(name).decode().replace("=Keydeck", f"=Keydeck {NEXT_VERSION}")
+                content = old.read(name).decode().replace("=Keydeck", f"={OTHER_BUILD}")
             new.writestr(renamed(name), content)
-    path.unlink()
+    original.unlink()
 
 
 def _pattern(line: str) -> str:
@@ -65,7 +72,7 @@ class Reader:
 
     def type_block(self, machine: Container, word: str) -> str:
         """Run the first block that contains `word`."""
-        return self.type(machine, next(block for block in BLOCKS if word in block))
+        return self.type(machine, block_with(word))
 
     def install(self, site: Site) -> None:
         """Install Keydeck in the image of the site's machines."""

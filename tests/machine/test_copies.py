@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvserver import guides
 from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.client import CallFailed, Client
 from kvserver.machine.backups import chosen_backup
@@ -18,7 +19,8 @@ from kvserver.machine.state import SETTINGS_KEY, encrypt
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.kvctl.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
-from tests.support.members.servers import wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ETCD, wait_until
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.integration
@@ -146,6 +148,30 @@ def test_rehearsal_only_reads_the_backup(systems, tmp_path, monkeypatch) -> None
     copied = m2.machine.state.settings
     assert not (copied.backup or copied.aliases or copied.former_addresses)
     assert "another cluster" in check_backup(str(backup), copied.cluster_id).summary
+
+
+def test_recipe_for_moving_from_etcd_keeps_keys_leases_and_users(systems, tmp_path, monkeypatch):
+    m1, m2, *_ = systems
+    monkeypatch.chdir(tmp_path)
+    with running_cluster(ETCD, tmp_path / "etcd") as [etcd], Client(etcd.client_url) as client:
+        lease = client.grant_lease(600).ID
+        client.put("/shop/lock", "held", lease=lease)
+        client.add_user("shop", "secret")
+        client.add_role("team")
+        client.grant_permission("team", "readwrite", "/shop/", prefix=True)
+        client.grant_role("shop", "team")
+        with open("etcd.db", "wb") as file:
+            client.snapshot(file)
+
+    [recipe] = re.findall(r"(?m)^keydeck (init .*)", guides.topics()["migration"].read_text())
+    m1.keydeck(recipe.replace("10.0.0.1", m1.address).replace("/mnt/backup", str(tmp_path)))
+    m2.keydeck("join", m1.invitation())
+    m2.keydeck("certificate shop")
+    files = {"ca_file": "shop/ca.crt", "cert_file": "shop/tls.crt", "key_file": "shop/tls.key"}
+    with Client(f"https://{m2.address}:2379", **files) as shop:
+        assert shop.get("/shop/lock").lease == lease
+        with pytest.raises(CallFailed, match="permission denied"):
+            shop.put("/other", "")
 
 
 def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypatch) -> None:

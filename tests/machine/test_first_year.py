@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver import __version__
 from kvserver.backup import open_target, read_catalog, time_text
 from kvserver.machine.certificates import LIFETIME_SECONDS
 from kvserver.machine.state import parse_invitation
@@ -23,7 +24,13 @@ from kvserver.tls.authority import KeyPair, issue
 from tests.console.support.nginx import guide_block
 from tests.machine import writer
 from tests.machine.containers import Container, Site
-from tests.machine.production_guide import NEXT_VERSION, Reader, replace_with_next_release
+from tests.machine.production_guide import (
+    NEXT_VERSION,
+    OTHER_BUILD,
+    Reader,
+    block_with,
+    replace_with_other_build,
+)
 from tests.support.members.servers import wait_until
 
 pytestmark = pytest.mark.system("first-year")
@@ -39,6 +46,12 @@ def refused(machine: Container, command: str, reason: str) -> None:
     done = machine.attempt(command)
     print(f"{machine.name}# {command}\n{done.stdout}")
     assert done.returncode and reason in done.stdout, done.stdout
+
+
+def problems(machine: Container) -> list[str]:
+    """Return the problems that `doctor` finds, except for the slow disk of a busy test machine."""
+    findings = json.loads(machine.attempt("kvctl doctor -w json").stdout)
+    return [f["id"] for f in findings if f["severity"] != "ok" and "slow" not in f["id"]]
 
 
 def fired_alerts(machine: Container) -> list[str]:
@@ -136,9 +149,7 @@ class Year:
         [password] = re.findall(r"password for admin: (\S+)", output)
         journal = m1.attempt("journalctl").stdout
         assert password not in journal and "with the password" not in journal
-        # The disk of a busy test machine may be slow.
-        findings = json.loads(m1.attempt("kvctl doctor -w json").stdout)
-        assert not [f for f in findings if f["severity"] != "ok" and "slow" not in f["id"]]
+        assert not problems(m1)
         self.reader.untyped.remove("kvctl doctor")
         self.type(m1, "keydeck invite > invitation.json")
         self.invitation = (m1.root / "root/invitation.json").read_text()
@@ -212,13 +223,32 @@ class Year:
         self.check(self.m[1])
 
     def upgrade(self) -> None:
+        """Install another build of the same version on m1, and go back. Then upgrade all three."""
+        m1 = self.m[1]
+        self.reader.type_block(m1, "before-upgrade.db")
+        m1.run("cp -a wheels old-wheels")
+        replace_with_other_build(m1.root / "root/wheels", __version__)
+        assert OTHER_BUILD in self.install_wheels(m1)
+        m1.run("rm -r wheels; mv old-wheels wheels; systemctl stop keydeck-console")
+        m1.run(
+            "rm -r /var/lib/keydeck/console; cp -a console-before-upgrade /var/lib/keydeck/console"
+        )
+        assert OTHER_BUILD not in self.install_wheels(m1)
+        m1.run("systemctl start keydeck-console")
         for number in (1, 2, 3):
             machine = self.m[number]
-            replace_with_next_release(machine.root / "root/wheels")
-            self.reader.type_block(machine, "try-restart")
-            assert NEXT_VERSION in machine.run("systemctl show -P Description keydeck")
+            replace_with_other_build(machine.root / "root/wheels", NEXT_VERSION)
+            assert OTHER_BUILD in self.install_wheels(machine)
             assert NEXT_VERSION in machine.attempt(f"curl 10.0.0.{number}:2381/metrics").stdout
-        self.check(self.m[1])
+        self.check(m1)
+
+    def install_wheels(self, machine: Container) -> str:
+        """Upgrade one machine, and return the description of its member's unit."""
+        commands, doctor, _ = block_with("try-restart").partition("kvctl doctor")
+        assert doctor
+        self.type(machine, commands)
+        wait(lambda: set(problems(machine)) <= {"versions-differ"}, "doctor finds no problem")
+        return machine.run("systemctl show -P Description keydeck")
 
     def restore_keys(self) -> None:
         m1 = self.m[1]
