@@ -168,7 +168,7 @@ def test_recipe_for_moving_from_etcd_keeps_keys_leases_and_users(systems, tmp_pa
     m2.keydeck("join", m1.invitation())
     m2.keydeck("certificate shop")
     files = {"ca_file": "shop/ca.crt", "cert_file": "shop/tls.crt", "key_file": "shop/tls.key"}
-    with Client(f"https://{m2.address}:2379", **files) as shop:
+    with Client(f"https://{m2.address}:2379", user="shop", password="secret", **files) as shop:
         assert shop.get("/shop/lock").lease == lease
         with pytest.raises(CallFailed, match="permission denied"):
             shop.put("/other", "")
