@@ -38,7 +38,7 @@ def compare(rounds: int, scale: float) -> str:
                     result = measure(cluster, size, writes)
                 rates.add(kind, result.writes_per_second)
                 slowest.add(kind, result.slowest_milliseconds)
-        rate_cells = [f"{rates.median(kind):,.0f}" for kind in (ETCD, KEYDECK)]
+        rate_cells = [f"{rates.in_median_round(kind):,.0f}" for kind in (ETCD, KEYDECK)]
         wait_cells = [f"{slowest.median(kind):.0f} ms" for kind in (ETCD, KEYDECK)]
         rows.append([name, *rate_cells, rates.ratio(), *wait_cells])
     headings = ["objects", "etcd, writes/s", "Keydeck, writes/s", "throughput ratio ↑"]

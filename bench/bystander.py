@@ -31,7 +31,7 @@ def compare(rounds: int, scale: float) -> str:
                     results[name].add(kind, seconds)
     rows = []
     for name, result in results.items():
-        cells = [f"{result.median(kind) * 1000:,.0f} ms" for kind in (ETCD, KEYDECK)]
+        cells = [f"{result.in_median_round(kind) * 1000:,.0f} ms" for kind in (ETCD, KEYDECK)]
         rows.append([name, *cells, result.ratio()])
     return table(["", "etcd", "Keydeck", "time ratio ↓"], rows)
 

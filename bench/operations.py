@@ -44,7 +44,7 @@ def compare(rounds: int, scale: float) -> str:
     return table(
         [f"{keys:,} keys of {VALUE_BYTES} bytes", "etcd", "Keydeck", "time ratio ↓"],
         (
-            [name, *(f"{row.median(kind):.1f} s" for kind in (ETCD, KEYDECK)), row.ratio()]
+            [name, *(f"{row.in_median_round(kind):.1f} s" for kind in (ETCD, KEYDECK)), row.ratio()]
             for name, row in rows.items()
         ),
     )

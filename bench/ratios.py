@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from statistics import median
+from statistics import median, median_low
 
 from tests.support.members.servers import ETCD, KEYDECK
 
@@ -26,13 +26,22 @@ class Rounds:
     def median(self, kind: str) -> float:
         return median(self._values[kind])
 
+    def in_median_round(self, kind: str) -> float:
+        """A server's value in the round with the median ratio. Show this value next to `ratio`: the
+        servers' own medians can come from different rounds, and then contradict it."""
+        ratios = self._ratios()
+        return self._values[kind][ratios.index(median_low(ratios))]
+
     def ratio(self) -> str:
         """Keydeck's value divided by etcd's in the same round: the median, lowest and highest."""
-        pairs = zip(self._values[KEYDECK], self._values[ETCD], strict=True)
-        ratios = [keydeck / etcd for keydeck, etcd in pairs]
+        ratios = self._ratios()
         if len(ratios) == 1:
             return f"{ratios[0]:.2f}"
-        return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        return f"{median_low(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+    def _ratios(self) -> list[float]:
+        pairs = zip(self._values[KEYDECK], self._values[ETCD], strict=True)
+        return [keydeck / etcd for keydeck, etcd in pairs]
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

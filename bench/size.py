@@ -70,12 +70,16 @@ def compare(rounds: int, scale: float, data: Data, *, is_cold: bool = False) -> 
                     times[name].add(kind, seconds)
                     puts[name].add(kind, put)
 
-    def cells(row: Rounds, unit: str = "s") -> list[str]:
-        values = [row.median(kind) for kind in (ETCD, KEYDECK)]
+    def cells(value_of: Callable[[str], float], unit: str = "s") -> list[str]:
+        values = [value_of(kind) for kind in (ETCD, KEYDECK)]
         return [f"{value:.2f} {unit}" if value else "" for value in values]
 
-    rows = [[name, *cells(row), row.ratio(), *cells(puts[name])] for name, row in times.items()]
-    rows.append(["memory after the restart", *cells(memory, "GB"), memory.ratio(), "", ""])
+    rows = [
+        [name, *cells(row.in_median_round), row.ratio(), *cells(puts[name].median)]
+        for name, row in times.items()
+    ]
+    memory_cells = cells(memory.in_median_round, "GB")
+    rows.append(["memory after the restart", *memory_cells, memory.ratio(), "", ""])
     title = f"{data.keys:,} values of {data.value_bytes:,} bytes"
     return table([title, "etcd", "Keydeck", "ratio ↓", "slowest put: etcd", "Keydeck"], rows)
 

@@ -107,9 +107,9 @@ def cells(row: Row) -> list[str]:
     cpu = [*map(row.member_cpu_seconds.median, (ETCD, KEYDECK))]
     cpu.append(row.client_cpu_seconds.median(KEYDECK))
     return [
-        *(f"{row.per_second.median(kind):,.0f}" for kind in (ETCD, KEYDECK)),
+        *(f"{row.per_second.in_median_round(kind):,.0f}" for kind in (ETCD, KEYDECK)),
         row.per_second.ratio(),
-        *(f"{row.p99_seconds.median(kind) * 1e3:.1f} ms" for kind in (ETCD, KEYDECK)),
+        *(f"{row.p99_seconds.in_median_round(kind) * 1e3:.1f} ms" for kind in (ETCD, KEYDECK)),
         row.p99_seconds.ratio(),
         ", ".join(f"{seconds * 1e6:.0f}" for seconds in cpu),
     ]

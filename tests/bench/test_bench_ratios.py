@@ -10,6 +10,7 @@ def test_ratio_is_the_median_of_the_rounds_ratios_with_their_spread() -> None:
         rounds.add(ETCD, etcd)
         rounds.add(KEYDECK, keydeck)
     assert rounds.ratio() == "1.50 (0.50 to 3.00)"
+    assert (rounds.in_median_round(ETCD), rounds.in_median_round(KEYDECK)) == (10, 15)
 
 
 def test_servers_take_turns_at_running_first() -> None:
