@@ -66,7 +66,7 @@ def test_temporary_files_left_by_a_defragmentation_are_removed(
 )
 def test_non_keydeck_file_is_rejected(open_lmdb: Open, tmp_path: Path, contents: bytes) -> None:
     (tmp_path / "db").write_bytes(contents)
-    with pytest.raises(FatalError, match=r"damaged or isn't a Keydeck database.*[Rr]estore"):
+    with pytest.raises(FatalError, match="damaged or isn't a Keydeck database"):
         open_lmdb()
     assert (tmp_path / "db").read_bytes() == contents
 

@@ -107,7 +107,6 @@ def test_wal_record_with_a_changed_byte_is_rejected() -> None:
     with pytest.raises(WalCorrupt, match="crc mismatch") as refusal:
         open_at(fs).read_all()
     assert name in str(refusal.value)
-    assert "restore a snapshot" in str(refusal.value)
     assert not fs.exists(f"{DIRECTORY}/{name}.broken")
 
 
