@@ -220,6 +220,7 @@ class Core:
             self.runtime,
             member.state.store,
             member.state.lessor,
+            member.state.alarms,
             member.leadership,
             member.proposals,
             member.revoker,

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvserver import errors
+from kvserver.apply.alarms import Alarms
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY
 from kvserver.lease.lessor import Lessor
@@ -94,6 +95,7 @@ class PeriodicTasks:
         runtime: Runtime,
         store: Store,
         lessor: Lessor,
+        alarms: Alarms,
         leadership: Leadership,
         proposals: ProposalQueue,
         revoker: LeaseRevoker,
@@ -111,6 +113,7 @@ class PeriodicTasks:
         self._runtime = runtime
         self._store = store
         self._lessor = lessor
+        self._alarms = alarms
         self._leadership = leadership
         self._proposals = proposals
         self._revoker = revoker
@@ -202,17 +205,18 @@ class PeriodicTasks:
         backend = self._storage.backend
         compactor = self._early_compactor
         used_share = backend.size_in_use_bytes / self._quota_bytes
-        compactor.observe(self._clock.monotonic(), store.revision, used_share)
+        compactor.observe(
+            self._clock.monotonic(), store.revision, store.compact_revision, used_share
+        )
         is_making_room = store.compactions.jobs or self._defragmenter.is_running
         if is_making_room or not self._leadership.is_leader:
             return
-        revision = compactor.due(store.revision, store.compact_revision)
+        revision = compactor.due(has_alarm=self._alarms.has_nospace)
         if revision is None:
             return
 
         def done(error: errors.RequestError | None) -> None:
             if error is None:
-                compactor.done()
                 self._runtime.counters.early_compaction_time = self._clock.wall()
                 self._log.info(
                     "shortened the history, because the database nears its quota",

@@ -13,7 +13,6 @@ import math
 from collections import deque
 
 from kvserver.config import Config
-from kvserver.member.maintenance.space_policy import ROOM_SHARE
 
 HOUR_SECONDS = 3600.0
 REVISION_MODE_STEP_SECONDS = 300.0
@@ -21,7 +20,8 @@ EARLY_SHARE = 0.6
 """Early compactions begin when this share of the quota is in use. The rest must take the writes
 while a restarted leader waits for the shortest history to pass."""
 EARLY_GROWTH_SHARE = 0.02
-"""Between two early compactions, the pages in use must grow by this share of the quota."""
+"""Between two early compactions, the pages in use must grow by this share of the quota, or by a
+tenth of the remaining room if that is less."""
 
 
 class PeriodicCompactor:
@@ -91,8 +91,9 @@ class EarlyCompactor:
     """Decides when to give up the oldest quarter of the history, because the database nears its
     quota. The last `retention_seconds_min` always stay.
 
-    After a compaction, it waits until the database grows again, unless the database is almost full.
-    That leaves time for a defragmentation, and a single large import doesn't cost all history."""
+    After any compaction or a restart, it waits until the database grows again, unless writes are
+    already refused. That leaves time for a defragmentation, and a single large import or deletion
+    doesn't cost all history."""
 
     def __init__(self, retention_seconds_min: float) -> None:
         self.step_seconds = retention_seconds_min / 10
@@ -101,32 +102,36 @@ class EarlyCompactor:
         """The time and the revision at each step of the shortest history."""
         self._revision_max = 0
         """The newest revision that is known to be older than the shortest history."""
+        self._revision = 0
+        self._compact_revision = 0
         self._used_share = 0.0
-        self._lowest_share = 0.0
-        """The lowest `used_share` since the last early compaction."""
+        self._lowest_share = math.inf
+        """The lowest `used_share` since the last compaction, or since this member's start."""
 
-    def observe(self, now: float, revision: int, used_share: float) -> None:
-        """Record the current revision, and the share of the quota that the pages in use take. Call
+    def observe(self, now: float, revision: int, compact_revision: int, used_share: float) -> None:
+        """Record the store's revisions, and the share of the quota that the pages in use take. Call
         this at least every `step_seconds`, also on followers."""
         if not self._samples or now >= self._samples[-1][0] + self.step_seconds:
             self._samples.append((now, revision))
         while self._samples[0][0] + self._retention_seconds_min < now:
             _, self._revision_max = self._samples.popleft()
-        self._used_share = used_share
+        if compact_revision != self._compact_revision:
+            self._lowest_share = used_share
         self._lowest_share = min(self._lowest_share, used_share)
+        self._revision = revision
+        self._compact_revision = compact_revision
+        self._used_share = used_share
 
-    def due(self, revision: int, compact_revision: int) -> int | None:
-        """Return the revision that the leader should compact to, or None."""
-        has_grown = self._used_share >= self._lowest_share + EARLY_GROWTH_SHARE
-        is_almost_full = self._used_share >= ROOM_SHARE
-        if self._used_share < EARLY_SHARE or not (has_grown or is_almost_full):
+    def due(self, *, has_alarm: bool) -> int | None:
+        """Return the revision that the leader should compact to, or None. `has_alarm` says whether
+        a NOSPACE alarm is active."""
+        growth_min = min(EARLY_GROWTH_SHARE, (1 - self._lowest_share) / 10)
+        has_grown = self._used_share >= self._lowest_share + growth_min
+        if self._used_share < EARLY_SHARE or not (has_grown or has_alarm):
             return None
-        oldest = max(compact_revision, 1)
-        target = min(oldest + math.ceil((revision - oldest) / 4), self._revision_max)
+        oldest = max(self._compact_revision, 1)
+        target = min(oldest + math.ceil((self._revision - oldest) / 4), self._revision_max)
         return target if target > oldest else None
-
-    def done(self) -> None:
-        self._lowest_share = self._used_share
 
 
 def make_compactor(config: Config, now: float) -> PeriodicCompactor | RevisionCompactor | None:

@@ -78,17 +78,18 @@ def test_auto_compaction_in_revision_mode_keeps_the_newest_revisions() -> None:
     assert compactor.due(1200.0, 60, False) is None, "not the leader"
 
 
-def early_compactions(used_shares: list[float], quiet_seconds: int = 1000) -> list[int]:
+def early_compactions(
+    used_shares: list[float], quiet_seconds: int = 1000, has_alarm: bool = False
+) -> list[int]:
     """Write one revision a second, with a shortest history of 100 s. After `quiet_seconds`, the
     database has one of `used_shares` in each second. Return the compacted revisions."""
     compactor = EarlyCompactor(100.0)
     compacted = [0]
     for now, share in enumerate([0.1] * quiet_seconds + used_shares, 1):
-        compactor.observe(now, now, share)
-        if revision := compactor.due(now, compacted[-1]):
+        compactor.observe(now, now, compacted[-1], share)
+        if revision := compactor.due(has_alarm=has_alarm):
             assert revision <= now - 100
             compacted.append(revision)
-            compactor.done()
     return compacted[1:]
 
 
@@ -104,9 +105,26 @@ def test_each_growth_near_the_quota_costs_another_quarter() -> None:
     assert early_compactions([0.6, 0.61, 0.63, 0.45, 0.6]) == [251, 439, 581]
 
 
-def test_full_database_keeps_only_the_shortest_history() -> None:
-    assert early_compactions([0.95] * 50)[-1] == 941
+def test_almost_full_database_keeps_its_history_until_it_grows() -> None:
+    """The deletion of most keys can fill a database, and must stay reversible."""
+    assert early_compactions([0.96] * 500) == [251]
+    assert early_compactions([0.96, 0.96, 0.965]) == [251, 439]
+
+
+def test_database_that_refuses_writes_keeps_only_the_shortest_history() -> None:
+    assert early_compactions([0.95] * 50, has_alarm=True)[-1] == 941
 
 
 def test_restarted_leader_waits_for_the_shortest_history() -> None:
-    assert early_compactions([0.95] * 100, quiet_seconds=0) == []
+    assert early_compactions([0.95] * 100, quiet_seconds=0, has_alarm=True) == []
+
+
+def test_restart_costs_no_history() -> None:
+    assert early_compactions([0.7] * 500, quiet_seconds=0) == []
+
+
+def test_new_leader_does_not_repeat_the_compaction_of_the_old_one() -> None:
+    follower = EarlyCompactor(100.0)
+    for now, compact_revision, share in ((1, 0, 0.1), (500, 0, 0.7), (1000, 250, 0.7)):
+        follower.observe(now, now, compact_revision, share)
+    assert follower.due(has_alarm=False) is None
