@@ -13,6 +13,7 @@ from django.http import QueryDict
 
 from console.domain.byte_text import show
 from console.domain.history.changes import changed_fields, is_unchanged, lines_of
+from console.domain.history.key_filter import KeyFilter
 from console.domain.history.timeline import TimelineEntry
 from console.web.key_urls import Pairs, bytes_of, pairs_url
 
@@ -32,11 +33,8 @@ LABELS = {
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeFilter:
-    hidden_keys: tuple[bytes, ...] = ()
-    hidden_prefixes: tuple[bytes, ...] = ()
+class ChangeFilter(KeyFilter):
     hidden_fields: tuple[str, ...] = ()
-    text: bytes = b""
     author: str = ""
 
     @classmethod
@@ -54,11 +52,6 @@ class ChangeFilter:
             text=bytes_of(query.get("text", "")),
             author=query.get("author", "").strip(),
         )
-
-    def shows(self, key: bytes) -> bool:
-        """Whether the key isn't hidden and contains `text`, ignoring case."""
-        is_hidden = key in self.hidden_keys or key.startswith(self.hidden_prefixes)
-        return not is_hidden and _case_folded(self.text) in _case_folded(key)
 
     def changes_only_hidden_fields(self, entry: TimelineEntry) -> bool:
         """Whether fields are hidden and the entry changes nothing else, in a single key. The masked
@@ -101,7 +94,3 @@ def active_filters(path: str, address: Pairs, filters: Pairs) -> list[tuple[str,
 def filter_url(path: str, address: Pairs) -> str:
     """Return a page's URL, ending with `?` or `&`, so that a template can append a filter."""
     return pairs_url(path, address) + ("&" if address else "?")
-
-
-def _case_folded(data: bytes) -> bytes:
-    return data.decode(errors="surrogateescape").casefold().encode(errors="surrogateescape")

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from urllib.parse import urlencode
 
 from console.cluster_api import Reader, timeline
 from console.domain.byte_text import show
@@ -18,13 +19,14 @@ from console.web.change_filter import ChangeFilter
 from console.web.key_urls import page_url
 from kvserver.client.key_ranges import after
 
+NO_FILTER = ChangeFilter()
 KEY_BYTES_MAX = 2 * 1024
 KEYS_SHOWN = 5
 PAGE_ROWS_MAX = 40
-PAGE_ROWS_MIN = 10
-PAGE_BYTES_MAX = 1024 * 1024
-"""Large values and transactions are slow to compare. A page that has PAGE_ROWS_MIN rows therefore
-ends at this size."""
+PAGE_ROWS_MIN = 5
+PAGE_BYTES_MAX = 256 * 1024
+"""Large values and transactions are slow to compare: dense JSON takes a millisecond per kilobyte.
+A page that has PAGE_ROWS_MIN rows therefore ends at this size."""
 
 
 @dataclass(frozen=True)
@@ -62,13 +64,21 @@ class Row:
         return max(len(self.entry.first), len(self.entry.last)) > KEY_BYTES_MAX
 
 
-def rows_of(cluster: Cluster, entries: Sequence[TimelineEntry], **options: object) -> list[Row]:
-    """Return a row for each entry. `options` become query parameters of its `restore_url`."""
+def rows_of(
+    cluster: Cluster,
+    entries: Sequence[TimelineEntry],
+    change_filter: ChangeFilter = NO_FILTER,
+    **options: object,
+) -> list[Row]:
+    """Return a row for each entry. Its `restore_url` leaves out the keys that `change_filter`
+    hides, and has `options` as further query parameters."""
     changes = changes_of(cluster, (entry.sample[0] for entry in entries))
     rows = []
     for entry in entries:
         keys = {"start": show(entry.first), "end": show(after(entry.last))}
         url = page_url(cluster, "restore_previous", revision=entry.revision, **keys, **options)
+        if change_filter.pairs and not entry.is_one_key:
+            url += f"&{urlencode(change_filter.pairs)}"
         rows.append(Row(entry, changes[entry.revision], url))
     return rows
 
@@ -88,18 +98,19 @@ def read_page(
     """Return one page of the entries that match the filter's author and fields, and the revision
     at which the next page begins. That revision is 0 if all `batches` were used."""
     cluster = reader.cluster
-    deadline = time.monotonic() + timeline.SEARCH_SECONDS
     page: list[TimelineEntry] = []
     for batch in batches:
+        # The time starts after the replay, or a slow replay would be repeated for every change.
+        deadline = time.monotonic() + timeline.SEARCH_SECONDS
         entries = by_author(cluster, batch, change_filter.author)
         for entry in timeline.with_previous(reader, entries):
             if _is_full(page):
-                return rows_of(cluster, page), entry.revision
+                return rows_of(cluster, page, change_filter), entry.revision
             if not change_filter.changes_only_hidden_fields(entry):
                 page.append(entry)
             elif time.monotonic() > deadline:
-                return rows_of(cluster, page), entry.revision - 1
-    return rows_of(cluster, page), 0
+                return rows_of(cluster, page, change_filter), entry.revision - 1
+    return rows_of(cluster, page, change_filter), 0
 
 
 def _is_full(page: list[TimelineEntry]) -> bool:

@@ -25,6 +25,7 @@ from typing import TypeVar
 from console.cluster_api import Compacted, Denied, Reader
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.byte_text import parse, show
+from console.domain.history.key_filter import KeyFilter
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, Key, read_parts
 from console.domain.transfer.differences import (
@@ -273,25 +274,43 @@ def _events_at(reader: Reader, revision: int) -> Iterable[Event]:
 
 
 def before_revision(
-    reader: Reader, plan: Plan, start: str, end: str, revision: int, *, only_deleted: bool
+    reader: Reader,
+    plan: Plan,
+    start: str,
+    end: str,
+    revision: int,
+    *,
+    only_deleted: bool,
+    hidden_keys: Sequence[str] = (),
+    hidden_prefixes: Sequence[str] = (),
+    text: str = "",
 ) -> Differences:
     """Yield the differences that undo what `revision` did to the key range from `start` to `end`,
     including moves into and out of the range. Keys that the etcd user may not read are left out.
 
-    With `only_deleted`, only the revision's deletions are undone."""
+    With `only_deleted`, only the revision's deletions are undone. The last three arguments are
+    those of a `KeyFilter`; the keys that it hides are left out too."""
     reader = within_own_ranges(reader)
     keys = KeyRange(parse(start), parse(end))
+    key_filter = KeyFilter(
+        tuple(map(parse, hidden_keys)), tuple(map(parse, hidden_prefixes)), parse(text)
+    )
     reader.count(keys, revision)  # fails for a future revision
     # Read all events before reading any keys, so that the watch for the events can't time out.
     events = _events_at(reader, revision)
     steps = _steps_of(event for event in events if event.is_delete or not only_deleted)
-    inside = [step for step in steps if any(write.key in keys for write in step)]
+    inside = [
+        step
+        for step in steps
+        if any(write.key in keys and key_filter.shows(write.key) for write in step)
+    ]
     yield from _undo_differences(
         reader, inside, revision - 1, _lease_checker(reader), moves_edits=False
     )
     if len(inside) < len(steps) and not only_deleted:
         plan.facts.notes.append(
-            f"Revision {revision} also changed keys in other folders, which stay as they are."
+            f"Revision {revision} also changed keys that are hidden or in other folders. "
+            "They stay as they are."
         )
 
 

@@ -66,7 +66,9 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
 def change_counts(request: ConsoleRequest, keys: KeyRange) -> dict[str, Any]:
     """Return the context of history/_counts.html, which says where the recent changes are."""
     change_filter = ChangeFilter.of(request.GET)
-    counts, span = Search(request, keys, 0).count()
+    search = Search(request, keys, 0)
+    counts, span = search.count()
+    earlier = [*query_pairs(request, "show", "until"), ("until", str(span.start - 1))]
     entries = by_folder([count for count in counts if change_filter.shows(count.path)])
     listed = entries[:COUNTS_LISTED_MAX]
     times = changes_of(request.cluster, [span.start, *(entry.last_revision for entry in listed)])
@@ -78,6 +80,9 @@ def change_counts(request: ConsoleRequest, keys: KeyRange) -> dict[str, Any]:
         "unlisted": len(entries) - len(listed),
         "folder": b"" if folder == b"/" else folder,
         "span": span,
+        "earlier_url": pairs_url(request.path, earlier)
+        if span.start > search.first_counted
+        else "",
         "span_start": times[span.start],
         "filter_url": filter_url(request.path, query_pairs(request, "show")),
         "only_url": filter_url(request.path, query_pairs(request, "show", "prefix")),
@@ -122,10 +127,15 @@ class Search:
             self._size = part.next_size
             yield part.entries
 
+    @property
+    def first_counted(self) -> int:
+        """The oldest revision that `count` may include."""
+        return max(self._first, self._recent_start)
+
     def count(self) -> tuple[list[ChangeCount], range]:
         """Count the recent changes of each key. Also return the revisions that were counted."""
         last = self._last
-        first = max(self._first, self._recent_start, last - COUNTED_REVISIONS_MAX + 1)
+        first = max(self.first_counted, last - COUNTED_REVISIONS_MAX + 1)
         counts, oldest = count_changes(self._request.reader, self._keys, first=first, last=last)
         return counts, range(oldest, last + 1)
 

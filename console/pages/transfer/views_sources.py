@@ -40,6 +40,7 @@ from console.pages.transfer.forms import (
 )
 from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
+from console.web.change_filter import ChangeFilter
 from console.web.errors import form_again, sentence
 from console.web.forms import Form
 from console.web.key_urls import InvalidInput, number_of, page_url
@@ -137,10 +138,15 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.EDITOR)
 def restore_previous(request: ConsoleRequest) -> HttpResponse:
-    """Preview undoing one revision, which returns the keys it changed to their previous state."""
+    """Preview undoing one revision, which returns the keys it changed to their previous state. The
+    URL may have History's filter, whose hidden keys are left out."""
     given = UndoRevisionForm(request, request.GET).cleaned_or_raise()
     title = f"Restore keys to before revision {given['revision']}"
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
+    change_filter = ChangeFilter.of(request.GET)
+    arguments["hidden_keys"] = [show(key) for key in change_filter.hidden_keys]
+    arguments["hidden_prefixes"] = [show(prefix) for prefix in change_filter.hidden_prefixes]
+    arguments["text"] = show(change_filter.text)
     folder = show(common_folder(given["start"], given["end"]))
     return open_preview(
         request, PlanFacts(Job.Kind.RESTORE, title, "before_revision", arguments, folder)

@@ -102,7 +102,8 @@ def rows_html(
     change_filter = scope.change_filter
     entries = by_author(cluster, list(entries_of(batch.events)), change_filter.author)
     entries = [entry for entry in entries if not change_filter.changes_only_hidden_fields(entry)]
-    rows = [_with_arrival(row, batch, live_from) for row in rows_of(cluster, entries[::-1])]
+    rows = rows_of(cluster, entries[::-1], change_filter)
+    rows = [_with_arrival(row, batch, live_from) for row in rows]
     context = row_context(cluster, scope) | {
         "may_edit": may_edit,
         "partial_revision": batch.left_out.last,

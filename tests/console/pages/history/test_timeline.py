@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from console.cluster_api import events, timeline
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import AuditRow
+from console.web import change_rows
 from console.web.change_rows import PAGE_ROWS_MAX, PAGE_ROWS_MIN
 from kvserver.admin.history import changes
 from kvserver.admin.history.replay import WatchStream
@@ -134,7 +137,7 @@ def test_first_page_compares_only_its_own_rows(as_viewer, store, prefix, monkeyp
 
 def test_page_of_large_values_has_fewer_rows(as_viewer, store, prefix) -> None:
     for _ in range(PAGE_ROWS_MIN + 1):
-        store.put(prefix, bytes(60_000))
+        store.put(prefix, bytes(40_000))
     page = history(as_viewer, prefix)
     assert len(revisions(page)) == PAGE_ROWS_MIN and select(page, "a[rel=next]")
 
@@ -157,6 +160,23 @@ def test_hiding_a_field_leaves_the_changes_of_other_fields(as_viewer, store, pre
     page = as_viewer.get(f"/c/one/{path}", {"key": show(prefix)})
     page = click(as_viewer, page, "Hide changes of only these fields")
     assert revisions(page) == [written[2], written[0]]
+
+
+def test_slow_replay_leaves_time_to_compare_its_changes(as_viewer, store, prefix, monkeypatch):
+    """Otherwise each request would replay a whole window, and advance by one change."""
+    edited = store.put(prefix, b'{"role": "primary", "beat": 0}')
+    for beat in (1, 2):
+        store.put(prefix, b'{"role": "primary", "beat": %d}' % beat)
+    clock = SimpleNamespace(seconds=0.0)
+    replay_window = timeline._replay
+
+    def slow_replay(*arguments):
+        clock.seconds += 2 * timeline.SEARCH_SECONDS
+        return replay_window(*arguments)
+
+    monkeypatch.setattr(timeline, "_replay", slow_replay)
+    monkeypatch.setattr(change_rows, "time", SimpleNamespace(monotonic=lambda: clock.seconds))
+    assert revisions(history(as_viewer, prefix, hide_field="beat")) == [edited]
 
 
 def test_field_filter_does_not_confirm_the_fields_of_a_secret(as_viewer, store, prefix) -> None:
@@ -204,6 +224,17 @@ def test_counts_name_their_span_and_show_or_hide_an_entry(as_viewer, store, pref
     assert revisions(click(as_viewer, counts, "nodes/")) == beats[::-1]
     page = click(as_viewer, counts, "Hide")
     assert revisions(page) == revisions(counts_of(as_viewer, page)) == [edited]
+
+
+def test_counts_offer_the_revisions_before_their_span(as_viewer, store, prefix, monkeypatch):
+    monkeypatch.setattr("console.pages.history.timeline.COUNTED_REVISIONS_MAX", 2)
+    edited = store.put(prefix + b"config", b"v")
+    for _ in range(2):
+        store.put(prefix + b"beat", b"")
+    counts = counts_of(as_viewer, history(as_viewer, prefix, since=edited))
+    earlier = counts_of(as_viewer, click(as_viewer, counts, "Go to earlier revisions"))
+    assert revisions(earlier) == [edited]
+    assert "Go to earlier revisions" not in texts(earlier, "a")
 
 
 def test_counts_stop_at_their_size_limit(as_viewer, store, prefix, monkeypatch) -> None:
@@ -298,6 +329,16 @@ def test_restore_previous_undoes_one_request_and_can_be_undone(as_editor, store,
     store.put(prefix + b"b", b"latest")
     apply(as_editor, follow(as_editor, done, "Undo"))
     assert values(store, prefix, b"abcd") == [b"new", b"latest", b"made", None]
+
+
+def test_restore_previous_leaves_hidden_keys_alone(as_editor, store, prefix) -> None:
+    for value in (b"1", b"2"):
+        store.put_all({prefix + name: value for name in (b"a", b"b", b"c")})
+    [link, _] = restore_links(history(as_editor, prefix, hide=show(prefix + b"b")))
+    preview = as_editor.get(link, follow=True)
+    assert effect(preview) == "Change 2 keys" and "note" in states(preview)
+    apply(as_editor, preview)
+    assert values(store, prefix, b"abc") == [b"1", b"2", b"1"]
 
 
 def test_restore_previous_skips_keys_that_changed_again_unless_included(
