@@ -180,6 +180,7 @@ def test_restore_refuses_without_a_source_and_with_moved_files(installed: LocalS
     installed.refuses("restore", "no backup is known")
     machine.set_variables("server", {"ETCD_WAL_DIR": "/wal"})
     installed.refuses("restore", "sets ETCD_WAL_DIR")
+    installed.refuses("restore", "move its files back")
 
 
 def test_half_replaced_data_is_used_only_on_request(installed: LocalSystem) -> None:

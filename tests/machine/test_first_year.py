@@ -229,12 +229,9 @@ class Year:
         m1.run("cp -a wheels old-wheels")
         replace_with_other_build(m1.root / "root/wheels", __version__)
         assert OTHER_BUILD in self.install_wheels(m1)
-        m1.run("rm -r wheels; mv old-wheels wheels; systemctl stop keydeck-console")
-        m1.run(
-            "rm -r /var/lib/keydeck/console; cp -a console-before-upgrade /var/lib/keydeck/console"
-        )
+        m1.run("rm -r wheels; mv old-wheels wheels")
         assert OTHER_BUILD not in self.install_wheels(m1)
-        m1.run("systemctl start keydeck-console")
+        self.reader.type_block(m1, "console-after-upgrade")
         for number in (1, 2, 3):
             machine = self.m[number]
             replace_with_other_build(machine.root / "root/wheels", NEXT_VERSION)
@@ -247,7 +244,7 @@ class Year:
         commands, doctor, _ = block_with("try-restart").partition("kvctl doctor")
         assert doctor
         self.type(machine, commands)
-        wait(lambda: set(problems(machine)) <= {"versions-differ"}, "doctor finds no problem")
+        wait(lambda: not problems(machine), "doctor finds no problem")
         return machine.run("systemctl show -P Description keydeck")
 
     def restore_keys(self) -> None:
