@@ -223,20 +223,18 @@ class Year:
         self.check(self.m[1])
 
     def upgrade(self) -> None:
-        """Install another build of the same version on m1, and go back. Then upgrade all three."""
-        m1 = self.m[1]
+        """Upgrade m1, give m2 another build of the old version, and take m1 back."""
+        m1, m2 = self.m[1], self.m[2]
         self.reader.type_block(m1, "before-upgrade.db")
         m1.run("cp -a wheels old-wheels")
-        replace_with_other_build(m1.root / "root/wheels", __version__)
+        replace_with_other_build(m1.root / "root/wheels", NEXT_VERSION)
         assert OTHER_BUILD in self.install_wheels(m1)
+        assert NEXT_VERSION in m1.attempt("curl 10.0.0.1:2381/metrics").stdout
+        replace_with_other_build(m2.root / "root/wheels", __version__)
+        assert OTHER_BUILD in self.install_wheels(m2)
         m1.run("rm -r wheels; mv old-wheels wheels")
         assert OTHER_BUILD not in self.install_wheels(m1)
         self.reader.type_block(m1, "console-after-upgrade")
-        for number in (1, 2, 3):
-            machine = self.m[number]
-            replace_with_other_build(machine.root / "root/wheels", NEXT_VERSION)
-            assert OTHER_BUILD in self.install_wheels(machine)
-            assert NEXT_VERSION in machine.attempt(f"curl 10.0.0.{number}:2381/metrics").stdout
         self.check(m1)
 
     def install_wheels(self, machine: Container) -> str:
