@@ -213,4 +213,4 @@ def test_kvutl_detects_a_damaged_database(etcd_directory: Path, tmp_path: Path) 
     code, out, _ = kvutl("check", file)
     assert code == 1
     assert "✗ " in out
-    assert "→ Restart the member" in out
+    assert "→" not in out, "a file alone doesn't say which remedy fits"
