@@ -179,6 +179,8 @@ PEER_IDLE_PER_URL_MAX: Final = LEASE_FORWARDS_MAX
 """Idle connections kept for short requests to other members, such as lease renewals."""
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0
+PEER_PROBE_FAILURES_WARN: Final = 3
+"""How many probes of a peer must fail in a row before the diagnosis reports that."""
 CLOCK_DRIFT_SECONDS_WARN: Final = 1.0
 PEER_READY_SECONDS_MIN: Final = 2.0
 """Before a membership change, a member counts as ready only if it completes a linearizable read in

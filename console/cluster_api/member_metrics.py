@@ -13,10 +13,12 @@ from dataclasses import dataclass, replace
 
 from kvserver.admin.health.activity import (
     ACTIVITY_METRICS,
+    LINK_AND_DISK_METRICS,
     Activity,
     activity_between,
     observed_seconds,
     sustained_p99_seconds,
+    with_links_and_disks,
     with_metrics,
 )
 from kvserver.admin.health.facts import Member
@@ -36,6 +38,8 @@ from kvserver.client import ClientConfig, Endpoint
 INTERVAL_SECONDS = 10.0
 INTERVALS_KEPT = 12
 READ_SECONDS_MAX = 3.0
+RECENT_SECONDS_MAX = 25.0
+"""An older reading says nothing about a member's connections and disks."""
 WAIT_SECONDS = 0.3
 """How long a poll of the cluster waits for metrics. If they arrive later, the next poll uses
 them."""
@@ -50,19 +54,24 @@ METRIC_NAMES = (
     VERSION,
     ETCD_VERSION,
     *ACTIVITY_METRICS,
+    *LINK_AND_DISK_METRICS,
 )
 NO_METRICS = Metrics(())
+ClusterState = frozenset[tuple[int, int, int]]
+"""The ID, raft term and leader's ID of each member that responds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
     """A member's latest metrics. `intervals` has its activity between recent readings, oldest
-    first. If the latest attempt to read the metrics failed, `failure` is the reason."""
+    first. If the latest attempt to read the metrics failed, `failure` is the reason.
+    `cluster_state` is the state in which the metrics were requested."""
 
     metrics: Metrics = NO_METRICS
     monotonic_seconds: float = 0.0
     intervals: tuple[Activity, ...] = ()
     failure: str = ""
+    cluster_state: ClusterState = frozenset()
 
     def followed_by(self, metrics: Metrics, monotonic_seconds: float) -> Reading:
         """Return the next reading: the new `metrics`, and the activity since this reading."""
@@ -80,15 +89,16 @@ class Reading:
 
 
 class MemberMetrics:
-    """A thread-safe cache of the members' metrics. They are read once per interval, and also in
-    each new raft term, because the member may have restarted with another program or quota."""
+    """A thread-safe cache of the members' metrics. They are read once per interval, and also when
+    the `ClusterState` changes: a member may have restarted with another program or quota, and
+    readings from before and after a restart would together show a connection as missing."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(8, thread_name_prefix="metrics")
         self._lock = threading.Lock()
-        self._attempts: dict[tuple[int, str], tuple[tuple[int, float], Future[None]]] = {}
-        """The latest request for each (member ID, URL), as (period, future). A period is (raft
-        term, number of the interval), and has at most one request."""
+        self._attempts: dict[tuple[int, str], tuple[tuple[ClusterState, float], Future[None]]] = {}
+        """The latest request for each (member ID, URL), as (period, future). A period is (cluster
+        state, number of the interval), and has at most one request."""
         self._readings: dict[tuple[int, str], Reading] = {}
 
     def of(self, member: Member) -> Reading:
@@ -98,28 +108,36 @@ class MemberMetrics:
     def added_to(self, members: Sequence[Member], config: ClientConfig) -> tuple[Member, ...]:
         """Refresh outdated metrics, and return copies of `members` with the values that come from
         metrics: the server program, the quota, the last repair and the sustained latencies."""
-        started = [self._start_if_due(member, config) for member in members]
+        state = frozenset(
+            (member.id, member.status.raft_term, member.status.leader_id)
+            for member in members
+            if member.status
+        )
+        started = [self._start_if_due(member, state, config) for member in members]
         wait([future for future in started if future], WAIT_SECONDS)
-        return tuple(_with_reading(member, self.of(member)) for member in members)
+        return tuple(_with_reading(member, self.of(member), state) for member in members)
 
-    def _start_if_due(self, member: Member, config: ClientConfig) -> Future[None] | None:
+    def _start_if_due(
+        self, member: Member, state: ClusterState, config: ClientConfig
+    ) -> Future[None] | None:
         if member.status is None or not member.reached_at:
             return None
         key = member.id, member.reached_at
-        period = member.status.raft_term, time.time() // INTERVAL_SECONDS
+        period = state, time.time() // INTERVAL_SECONDS
         with self._lock:
             if key in self._attempts:
                 last_period, future = self._attempts[key]
                 if last_period == period or not future.done():
                     return None
-            future = self._pool.submit(self._read, member, config)
+            future = self._pool.submit(self._read, member, state, config)
             self._attempts[key] = period, future
             return future
 
-    def _read(self, member: Member, config: ClientConfig) -> None:
+    def _read(self, member: Member, state: ClusterState, config: ClientConfig) -> None:
         before = self.of(member)
         try:
             reading = before.followed_by(_fetch(member.reached_at, config), time.monotonic())
+            reading = replace(reading, cluster_state=state)
         except OSError as error:
             reading = replace(before, intervals=(), failure=error.strerror or str(error))
         self._readings[member.id, member.reached_at] = reading
@@ -134,7 +152,10 @@ def _fetch(url: str, config: ClientConfig) -> Metrics:
     return metrics
 
 
-def _with_reading(member: Member, reading: Reading) -> Member:
+def _with_reading(member: Member, reading: Reading, state: ClusterState) -> Member:
+    is_recent = time.monotonic() - reading.monotonic_seconds < RECENT_SECONDS_MAX
+    if is_recent and reading.cluster_state == state and not reading.failure:
+        member = with_links_and_disks(member, reading.metrics)
     return with_metrics(member, reading.metrics, sustained_p99_seconds(reading.intervals))
 
 

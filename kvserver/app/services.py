@@ -36,6 +36,7 @@ from kvserver.limits import (
     PEER_PORT_BYTES_MAX,
     SNAPSHOT_READ_BYTES,
 )
+from kvserver.member.disk.free_space import FreeSpace
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -142,6 +143,7 @@ class Services:
         self._log = deps.log
 
         self._snapshot_receiver = self._make_snapshot_receiver(deps, layout)
+        self._free_space = FreeSpace(deps.scheduler, deps.fs, layout, core.storage.backend)
         self._password_hasher = PasswordHasher(deps.loop)
         self._turns = Turns(deps.scheduler, core.member.main_loop.step_peer_messages)
         self._access = self._make_access()
@@ -165,6 +167,7 @@ class Services:
     def start(self) -> None:
         """Start the periodic tasks of the client and peer services."""
         config = self._config
+        self._free_space.start()
         checks_compact_hash = config.has_feature("CompactHashCheck")
         self.corruption.start(
             config.corrupt_check_time, config.compact_hash_check_time if checks_compact_hash else 0
@@ -563,6 +566,7 @@ class Services:
         storage_metrics.register_disk(
             registry, storage, member.defragmenter, self._snapshot_receiver
         )
+        storage_metrics.register_free_space(registry, self._free_space)
         storage_metrics.register_repairs(registry, core.recovered.record)
         register_repair(registry, RepairProgress)
         storage_metrics.register_store(registry, member.state.store, member.applier, storage)

@@ -9,11 +9,13 @@ from dataclasses import dataclass
 from functools import partial
 
 from kvserver.admin.health.diagnosis import Health, MemberHealth
-from kvserver.admin.health.membership_plan import plan_remove
+from kvserver.admin.health.doctor_checks import examine_links
+from kvserver.admin.health.membership_plan import plan_remove, removal_warning
+from kvserver.client import Client
 from kvserver.machine import services
 from kvserver.machine.addresses import address_of, described
-from kvserver.machine.cluster import Cluster, observe
-from kvserver.machine.discovery import find_settings
+from kvserver.machine.cluster import Cluster
+from kvserver.machine.discovery import REQUEST_SECONDS, find_settings, root_config
 from kvserver.machine.machine import Machine
 from kvserver.machine.steps import Step, retry
 from kvserver.tools.cli.arguments import CommandFailed
@@ -34,13 +36,16 @@ def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
     state = machine.state
     settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
     addresses = {*settings.addresses, *machine.peer_addresses()}
-    health = observe(state.authorities, sorted(addresses), settings.cluster_id)
+    with Client(root_config(state.authorities, sorted(addresses))) as client:
+        health = examine_links(client, REQUEST_SECONDS, settings.cluster_id)
     steps = []
     if health.has_quorum and health.has_member_list:
         voters = {address_of(row.member) for row in health.rows if not row.member.is_learner}
         own = _own_member(machine, health)
         if own and voters != {state.address}:
             check_removal(health, own)
+            if warning := removal_warning(health, own.member.id):
+                print(f"Warning: {warning}.")
             remove = partial(_remove, machine, Cluster(state.authorities, settings), own.member.id)
             steps.append(Step(f"Remove {described(own.member)} from the cluster", remove))
     else:

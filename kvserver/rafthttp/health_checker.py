@@ -1,18 +1,29 @@
 """Measures the round-trip time to each other member, and the clock drift: how far that member's
-clock is ahead of the local clock (spec/cluster.md §5). Used only on the event loop."""
+clock is ahead of the local clock (spec/cluster.md §5).
+
+Each probe opens a new connection. Raft's streams stay open for months, so they don't show that a
+firewall, a DNS record or a renewed certificate would prevent reconnecting after a restart.
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import closing
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import CLOCK_DRIFT_SECONDS_WARN, PEER_PROBE_REPORT_SECONDS, PEER_PROBE_SECONDS
+from kvserver.limits import (
+    CLOCK_DRIFT_SECONDS_WARN,
+    PEER_PROBE_FAILURES_WARN,
+    PEER_PROBE_REPORT_SECONDS,
+    PEER_PROBE_SECONDS,
+)
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger, seconds_of
 from kvserver.platform.clock import Clock
 from kvserver.platform.json_object import JsonObject
-from kvserver.rafthttp.http_client import HttpClient
+from kvserver.rafthttp.http_client import HttpClient, HttpConnection, PeerUnreachable, request_head
 from kvserver.rafthttp.peer import Peer
 
 
@@ -49,7 +60,9 @@ class HealthChecker:
         while True:
             await asyncio.sleep(PEER_PROBE_SECONDS)
             await asyncio.gather(*map(self.probe, self._peers()))
-            if self._clock.monotonic() >= report_at:
+            # When the diagnosis begins to warn, its advice needs the reason in the log.
+            failures = [peer.stats.failed_probes for peer in self._peers()]
+            if self._clock.monotonic() >= report_at or PEER_PROBE_FAILURES_WARN in failures:
                 report_at = self._clock.monotonic() + PEER_PROBE_REPORT_SECONDS
                 self.report()
 
@@ -59,23 +72,24 @@ class HealthChecker:
         self._errors.pop(peer.id, None)
         self._drifts.pop(peer.id, None)
         try:
-            # The first request may have to connect, which isn't part of a round trip.
-            await self._read_time(peer)
-            started = self._clock.monotonic()
-            local_time = self._clock.wall()
-            remote_time = await self._read_time(peer)
+            with peer.urls.attempt() as url, closing(await self._client.open(url)) as connection:
+                # The first response also waits for the peer's check of this member's certificate,
+                # which isn't part of a round trip.
+                await _read_time(connection, url)
+                peer.stats.failed_probes = 0
+                if not connection.is_reusable:  # a proxy may allow only one request
+                    return
+                connection.reset()
+                started = self._clock.monotonic()
+                local_time = self._clock.wall()
+                remote_time = await _read_time(connection, url)
+                round_trip = self._clock.monotonic() - started
         except (KeydeckError, ValueError) as error:
             self._errors[peer.id] = str(error)
+            peer.stats.failed_probes += 1
             return
-        round_trip = self._clock.monotonic() - started
         peer.stats.round_trip.observe(round_trip)
         self._drifts[peer.id] = remote_time - (local_time + round_trip / 2)
-
-    async def _read_time(self, peer: Peer) -> float:
-        response = await self._client.request(
-            peer.urls.current(), "GET", "/raft/probing", timeout_seconds=PEER_PROBE_SECONDS
-        )
-        return seconds_of(JsonObject.parse(response.body).text("Now"))
 
     def report(self) -> None:
         """Log the errors and the clock drifts of the last probes. Then forget them, so that the
@@ -95,3 +109,13 @@ class HealthChecker:
                 )
         self._errors.clear()
         self._drifts.clear()
+
+
+async def _read_time(connection: HttpConnection, url: str) -> float:
+    connection.send(request_head(url, "GET", "/raft/probing", {}))
+    try:
+        async with asyncio.timeout(PEER_PROBE_SECONDS):
+            response = await connection.response
+    except TimeoutError:
+        raise PeerUnreachable(f"GET {url}/raft/probing: timed out") from None
+    return seconds_of(JsonObject.parse(response.body).text("Now"))

@@ -170,6 +170,7 @@ class Peer:
         """Mark this peer as reachable, because a connection or a request to it has succeeded."""
         if self.active_since is None and not self._is_stopped:
             self.active_since = self._context.clock.monotonic()
+            self.stats.failed_probes = 0
             self._log.info("peer became active", peer_id=format_id(self.id))
             self._context.activated.set()
 

@@ -46,6 +46,8 @@ class PeerStats:
     received_failures: int = 0
     """Streams that ended because the received bytes were invalid."""
     disconnects: int = 0
+    failed_probes: int = 0
+    """The probes that have failed in a row. It is also reset when the peer becomes active."""
     round_trip: Histogram = field(default_factory=lambda: Histogram(ROUND_TRIP_BUCKETS))
     sent: SnapshotStats = field(default_factory=SnapshotStats)
     received: SnapshotStats = field(default_factory=SnapshotStats)

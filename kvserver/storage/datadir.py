@@ -70,6 +70,8 @@ DATA_FILE = re.compile(
 )
 """Matches the names of a member's database, snapshot and WAL files. Other files, such as an
 operator's `db.bak`, are left alone."""
+TEMPORARY_PREFIXES = ("db.tmp.", "tmp")
+"""The beginnings of the names of unfinished files in `snap/`."""
 DISK_FULL = re.compile("space left|quota exceeded")
 """Matches the messages for ENOSPC and EDQUOT, also inside other errors."""
 BBOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
@@ -439,7 +441,7 @@ def remove_leftovers(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER)
     their paths."""
     removed = []
     for name in fs.listdir(layout.snap):
-        if name.startswith(("db.tmp.", "tmp")):
+        if name.startswith(TEMPORARY_PREFIXES):
             path = os.path.join(layout.snap, name)
             fs.unlink(path)
             removed.append(path)

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX, SLOW_SECONDS
+from kvserver.limits import PEER_PROBE_FAILURES_WARN
 from tests.on_call.deployment import RULES
 from tests.support.programs.tools import system_program
 
@@ -36,7 +37,17 @@ FSYNC = "etcd_disk_wal_fsync_duration_seconds_bucket"
 ALARMS = "etcd_debugging_server_alarms"
 CERTIFICATE = member("keydeck_certificate_expiry_timestamp_seconds", labels='flag="peer-cert-file"')
 COMPACTS_EARLY = {member("keydeck_auto_compaction_retention_min_seconds"): "300x60"}
+PROBES = member("keydeck_peer_failed_probes", labels='Local="a1", Remote="a2"')
+LINK = member("etcd_network_active_peers", labels='Local="a1", Remote="a2"')
+REVERSE_LINK = member("etcd_network_active_peers", "m2", 'Local="a2", Remote="a1"')
+DISK_FREE = member("keydeck_disk_free_bytes", labels='disk="data"')
+FAILING = f"{PEER_PROBE_FAILURES_WARN}x60"
 HEALTHY = {
+    PROBES: f"{PEER_PROBE_FAILURES_WARN - 1}x60",
+    LINK: ONE,
+    REVERSE_LINK: ONE,
+    DISK_FREE: "200x60",
+    member("keydeck_disk_needed_bytes", labels='disk="data"'): "164x60",
     CERTIFICATE: f"{22 * 86400}x60",
     **{member("up", name): ONE for name in ("m1", "m2", "m3")},
     **{member("etcd_server_has_leader", name): ONE for name in ("m1", "m2", "m3")},
@@ -97,6 +108,10 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
         ["EtcdManyLeaderChanges warning m1"],
     ),
     ({member("etcd_server_proposals_failed_total"): "0+1x60"}, ["EtcdProposalsFail warning m1"]),
+    ({PROBES: FAILING}, ["KeydeckNewConnectionsFail warning m1"]),
+    ({PROBES: FAILING, LINK: ZERO}, ["KeydeckNewConnectionsFail warning m1"]),
+    ({PROBES: FAILING, LINK: ZERO, REVERSE_LINK: ABSENT}, []),
+    ({DISK_FREE: "100x60"}, ["KeydeckDiskAlmostFull warning m1"]),
     ({CERTIFICATE: f"{20 * 86400}x60"}, ["KeydeckCertificateExpires warning m1"]),
     ({f"keydeck_backup_lag_seconds{BACKUP}": "90x60"}, ["KeydeckBackupBehind critical backup"]),
     ({f"keydeck_backup_timelines{BACKUP}": ONE}, []),

@@ -5,15 +5,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
 from kvserver.observability.logs import Level, Logger, seconds_of, timestamp
 from kvserver.rafthttp.health_checker import HealthChecker
-from kvserver.rafthttp.http_client import PeerResponse, PeerUnreachable
+from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
+from kvserver.testing.ports import free_port
 from tests.support.members.in_process import Lines
 
 WALL = 1_700_000_000.25
@@ -21,9 +23,9 @@ WALL = 1_700_000_000.25
 
 class Peer:
     id = 0xAB
-    urls = PeerUrls(("http://m:1",))
 
-    def __init__(self) -> None:
+    def __init__(self, *urls: str) -> None:
+        self.urls = PeerUrls(urls)
         self.stats = PeerStats()
 
 
@@ -38,22 +40,54 @@ class Clock:
         return WALL
 
 
-class Client:
-    """A fake HTTP client that returns the peer's time after 3 ms, or fails."""
+class PeerPort:
+    """A peer that returns its time after 3 ms on `clock`. Connecting takes 0.5 s."""
 
-    def __init__(self, clock: Clock) -> None:
-        self.clock = clock
+    def __init__(self) -> None:
+        self.clock = Clock()
         self.ahead_seconds: float | None = 0.0
-        self.handshake_seconds = 0.5
+        """None makes the port close new connections. Open connections continue to work."""
+        self.url = ""
 
-    async def request(self, url: str, method: str, path: str, **_: Any) -> PeerResponse:
-        assert (url, method, path) == ("http://m:1", "GET", "/raft/probing")
-        if self.ahead_seconds is None:
-            raise PeerUnreachable("gone")
-        self.clock.now += 0.003 + self.handshake_seconds
-        self.handshake_seconds = 0.0
-        body = {"OK": True, "Now": timestamp(WALL + self.ahead_seconds)}
-        return PeerResponse(200, {}, json.dumps(body).encode())
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        ahead_seconds = self.ahead_seconds
+        self.clock.now += 0.5
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            while ahead_seconds is not None:
+                assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"GET /raft/probing ")
+                self.clock.now += 0.003
+                body = json.dumps({"OK": True, "Now": timestamp(WALL + ahead_seconds)}).encode()
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+
+@asynccontextmanager
+async def probed_port(log: Lines) -> AsyncIterator[tuple[PeerPort, HealthChecker]]:
+    loop = asyncio.get_running_loop()
+    port = PeerPort()
+    async with await asyncio.start_server(port.serve, "127.0.0.1", 0) as server:
+        port.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        logger = Logger((log,), Level.DEBUG)
+        yield port, HealthChecker(loop, port.clock, HttpClient(loop), list, logger)
+
+
+async def test_probes_fail_while_only_old_connections_work() -> None:
+    async with probed_port(Lines()) as (port, checker):
+        peer = Peer(port.url)
+        counts = []
+        for ahead_seconds in (0.0, None, None, 0.0):
+            port.ahead_seconds = ahead_seconds
+            await checker.probe(peer)
+            counts.append(peer.stats.failed_probes)
+    assert counts == [0, 1, 2, 0]
+
+
+async def test_failed_probe_is_followed_by_one_at_the_next_url() -> None:
+    async with probed_port(Lines()) as (port, checker):
+        peer = Peer(f"http://127.0.0.1:{free_port()}", port.url)
+        await checker.probe(peer)
+        assert peer.stats.failed_probes == 1
+        await checker.probe(peer)
+        assert peer.stats.failed_probes == 0
 
 
 @pytest.mark.parametrize(
@@ -68,18 +102,11 @@ class Client:
 async def test_peer_health_probe_results_are_counted_and_logged(
     ahead_seconds: float | None, message: str | None, observed: int
 ) -> None:
-    clock, log, peer = Clock(), Lines(), Peer()
-    client = Client(clock)
-    client.ahead_seconds = ahead_seconds
-    logger = Logger((log,), Level.DEBUG)
-    checker = HealthChecker(
-        asyncio.get_running_loop(),
-        clock,  # type: ignore[arg-type]
-        client,  # type: ignore[arg-type]
-        lambda: [peer],
-        logger,
-    )
-    await checker.probe(peer)
+    log = Lines()
+    async with probed_port(log) as (port, checker):
+        port.ahead_seconds = ahead_seconds
+        peer = Peer(port.url)
+        await checker.probe(peer)
     checker.report()
     assert [line["msg"] for line in log.lines] == ([message] if message else [])
     assert all(line["remote-peer-id"] == "ab" for line in log.lines)

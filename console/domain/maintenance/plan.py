@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from kvserver.admin.health.diagnosis import Health, MemberHealth, State
 from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.health.links import connected_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +76,8 @@ def stops_writes(health: Health, member: Member) -> bool:
     other_voters = [
         row for row in health.rows if not row.member.is_learner and row.member.id != member.id
     ]
-    return sum(row.can_acknowledge for row in other_voters) < health.quorum
+    running = [row.member for row in other_voters if row.can_acknowledge]
+    return connected_count(running) < health.quorum
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,6 +86,25 @@ groups:
         annotations:
           summary: "Writes through {{ $labels.instance }} fail"
           description: Its log says why.
+      - alert: KeydeckNewConnectionsFail
+        # Probes of a stopped member fail too, so one of the two members must report a connection.
+        expr: >-
+          label_join(keydeck_peer_failed_probes >= 3, "link", "-", "Local", "Remote")
+          and on(job, namespace, keydeck_dev_cluster, link)
+          (label_join(etcd_network_active_peers == 1, "link", "-", "Local", "Remote")
+          or label_join(etcd_network_active_peers == 1, "link", "-", "Remote", "Local"))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't open new connections to the member {{ $labels.Remote }}"
+          description: After a restart, a member may be unable to rejoin. For the reason, search its log for "prober".
+      - alert: KeydeckDiskAlmostFull
+        expr: keydeck_disk_free_bytes < keydeck_disk_needed_bytes
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.disk }} disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
+          description: Delete other programs' files, or enlarge the disk. A member stops when its disk is full.
       - alert: KeydeckCertificateExpires
         expr: keydeck_certificate_expiry_timestamp_seconds - time() < 21 * 86400
         labels: {severity: warning}

@@ -8,11 +8,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kvserver.admin.health.facts import Member, Server
+from kvserver.admin.health.facts import FullDisk, Member, Server
 from kvserver.admin.health.metrics import (
+    ACTIVE_PEERS,
     CERTIFICATE_END,
     CPU,
+    DISK_FREE,
+    DISK_NEEDED,
     EARLY_COMPACTION,
+    FAILED_PROBES,
     LATENCIES,
     MEMORY,
     QUOTA,
@@ -20,14 +24,17 @@ from kvserver.admin.health.metrics import (
     REQUEST_TIMES,
     REQUESTS,
     RETENTION_MIN,
+    SERVER_ID,
     STARTED,
     VERSION,
     WATCHERS,
     WRITES,
     Metrics,
 )
+from kvserver.limits import PEER_PROBE_FAILURES_WARN
 
 ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *REQUEST_TIMES, *LATENCIES.values())
+LINK_AND_DISK_METRICS = (SERVER_ID, ACTIVE_PEERS, FAILED_PROBES, DISK_FREE, DISK_NEEDED)
 SUSTAINED_INTERVALS = 3
 
 
@@ -122,4 +129,32 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
         early_compaction_time=metrics.total(EARLY_COMPACTION),
         memory_shortage=metrics.memory_shortage(),
         p99_seconds=p99_seconds,
+    )
+
+
+def with_links_and_disks(member: Member, metrics: Metrics) -> Member:
+    """Return the member with the state of its peer connections and disks. That changes within
+    seconds, so `metrics` must be recent. Another member's metrics, as a load balancer may return,
+    are ignored."""
+    if member.hex_id not in metrics.by_label(SERVER_ID, "server_id"):
+        return member
+    # etcd omits the peers to which it has never been connected.
+    active = metrics.by_label(ACTIVE_PEERS, "Remote")
+    connected = frozenset(int(peer, 16) for peer, value in active.items() if value > 0)
+    failing = frozenset(
+        int(peer, 16)
+        for peer, count in metrics.by_label(FAILED_PROBES, "Remote").items()
+        if count >= PEER_PROBE_FAILURES_WARN
+    )
+    needed = metrics.by_label(DISK_NEEDED, "disk")
+    full_disks = tuple(
+        FullDisk(disk == "wal", int(free_bytes), int(needed[disk]))
+        for disk, free_bytes in metrics.by_label(DISK_FREE, "disk").items()
+        if free_bytes < needed.get(disk, 0)
+    )
+    return replace(
+        member,
+        connected_peers=connected if active else None,
+        failing_peers=failing,
+        full_disks=full_disks,
     )

@@ -19,6 +19,7 @@ from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation, Server
+from kvserver.admin.health.links import connected_count, cut_links, is_connected
 from kvserver.errors import DISK_STALLED, NoLeader
 from kvserver.limits import CERTIFICATE_DAYS_MIN
 from kvserver.platform.clock import utc
@@ -250,6 +251,11 @@ def quorum(voters: int) -> int:
     return voters // 2 + 1
 
 
+def dependable_count(voters: Iterable[MemberHealth]) -> int:
+    """Return how many of these voters are dependable and connected to each other."""
+    return connected_count([row.member for row in voters if row.is_dependable])
+
+
 def diagnose(observation: Observation) -> Health:
     """Derive the state of each member and the findings from an observation."""
     members = observation.members
@@ -258,7 +264,7 @@ def diagnose(observation: Observation) -> Health:
     alarms = _find_alarms(members, statuses)
     rows = tuple(_member_health(member, observation, leader, alarms) for member in members)
     voters = [row for row in rows if not row.member.is_learner]
-    spare_voters = max(0, sum(row.is_dependable for row in voters) - quorum(len(voters)))
+    spare_voters = max(0, dependable_count(voters) - quorum(len(voters)))
     has_member_list = all(member.peer_urls for member in members)
     quorum_finding = _check_quorum(observation, voters, spare_voters, has_member_list)
     findings = [
@@ -266,6 +272,9 @@ def diagnose(observation: Observation) -> Health:
         quorum_finding,
         *_check_alarms(alarms, statuses),
         *_check_members_without_status(observation, rows),
+        *_check_links(observation, voters),
+        *_check_new_connections(rows),
+        *_check_disks(members),
         *_check_certificates(observation),
         *_check_repairs(observation),
         *_check_space(rows, alarms),
@@ -672,6 +681,61 @@ def _check_endpoints(observation: Observation) -> Iterator[Finding]:
             "If not, applications that use this address "
             "reach the wrong data: stop that server, or remove the address from their endpoints.",
         )
+
+
+def _check_links(observation: Observation, voters: Sequence[MemberHealth]) -> Iterator[Finding]:
+    """Report running voters that aren't connected. A member that is cut off from the leader already
+    has a finding, and during an election, members may just be starting."""
+    if not observation.has_quorum and observation.unconfirmed_seconds < ELECTION_SECONDS_MAX:
+        return
+    for one, other in cut_links([row.member for row in voters if row.can_acknowledge]):
+        yield Finding(
+            "members-not-connected",
+            Severity.WARN,
+            "Members not connected",
+            f"{one.label} and {other.label} are running, but aren't connected to each other.",
+            "Check the firewall, DNS and peer certificates between them before you stop another "
+            "member. Their logs have the reason.",
+            about=(one.label, other.label),
+        )
+
+
+def _check_new_connections(rows: Sequence[MemberHealth]) -> Iterator[Finding]:
+    running = [row.member for row in rows if row.is_running]
+    for member in running:
+        peers = [
+            peer.label
+            for peer in running
+            if peer.id in member.failing_peers and is_connected(member, peer)
+        ]
+        if peers:
+            yield Finding(
+                "new-connections-fail",
+                Severity.WARN,
+                "New connections fail",
+                f"{member.label} can't open new connections to {_listed(peers)}.",
+                "After a restart, a member may be unable to rejoin. Check the firewall, DNS and "
+                f"peer certificates. For the reason, search the log of {member.label} for "
+                f'"prober", and that of {peers[0]} for "rejected connection".',
+                member_id=member.id,
+                about=(member.label,),
+            )
+
+
+def _check_disks(members: Sequence[Member]) -> Iterator[Finding]:
+    for member in members:
+        for disk in member.full_disks:
+            yield Finding(
+                "disk-almost-full",
+                Severity.WARN,
+                "Disk almost full",
+                f"The {'log' if disk.is_log_disk else 'data'} disk of {member.label} has "
+                f"{_mebibytes(disk.free_bytes)} free, but needs {_mebibytes(disk.needed_bytes)}.",
+                "Delete other programs' files, or enlarge the disk. A member stops when its disk "
+                "is full.",
+                member_id=member.id,
+                about=(member.label,),
+            )
 
 
 def _check_certificates(observation: Observation) -> Iterator[Finding]:

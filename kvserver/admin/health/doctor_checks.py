@@ -17,11 +17,13 @@ from itertools import pairwise
 from kvserver.admin.auth_status import auth_status
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.health.activity import (
+    LINK_AND_DISK_METRICS,
     SUSTAINED_INTERVALS,
     Activity,
     activity_between,
     observed_seconds,
     sustained_p99_seconds,
+    with_links_and_disks,
     with_metrics,
 )
 from kvserver.admin.health.diagnosis import SLOW_SECONDS, Finding, Health, Severity, diagnose
@@ -71,6 +73,7 @@ METRICS = (
     VERSION,
     COMPACTED,
     AUTO_COMPACTION,
+    *LINK_AND_DISK_METRICS,
     *LATENCIES.values(),
 )
 
@@ -109,6 +112,15 @@ def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
                 findings += check_flags(sampler.member, sampler.readings[0], len(members))
     findings.sort(key=lambda finding: -finding.severity)
     return replace(health, findings=tuple(findings))
+
+
+def examine_links(client: Client, seconds: float, cluster_id: int = 0) -> Health:
+    """Diagnose a cluster with one reading of its metrics, which shows the members' connections. The
+    arguments are those of `examine`."""
+    observation = Observer(client, guard=EndpointGuard(client, cluster_id)).observe(seconds)
+    samplers = [_Sampler(client, member, seconds) for member in observation.members]
+    members = tuple(sampler.measured_member() for sampler in samplers)
+    return diagnose(replace(observation, members=members))
 
 
 def _certificate_ends(
@@ -167,7 +179,8 @@ class _Sampler:
         if is_network_usually_slow(first):
             p99_seconds["network"] = first.p99_seconds()["network"]
         offset = None if first.wall_seconds is None else first.wall_seconds - self._first_read_at
-        return replace(with_metrics(self.member, first, p99_seconds), clock_offset_seconds=offset)
+        member = with_links_and_disks(with_metrics(self.member, first, p99_seconds), first)
+        return replace(member, clock_offset_seconds=offset)
 
 
 def is_network_usually_slow(metrics: Metrics) -> bool:

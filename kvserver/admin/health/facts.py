@@ -44,6 +44,15 @@ class MemberStatus:
         return max(0, self.raft_index - self.applied_index)
 
 
+@dataclass(frozen=True, slots=True)
+class FullDisk:
+    """A disk of a Keydeck member that has less free space than the member needs."""
+
+    is_log_disk: bool
+    free_bytes: int
+    needed_bytes: int
+
+
 class Cause(Enum):
     """The reason why a member has returned no status."""
 
@@ -100,6 +109,11 @@ class Member:
     """Whether the member runs with --auto-compaction-retention-min."""
     early_compaction_time: float = 0.0
     """The Unix time at which the member last shortened the history because of the quota, or 0."""
+    connected_peers: frozenset[int] | None = None
+    """The IDs of the members to which this member reports a connection; None if that is unknown."""
+    failing_peers: frozenset[int] = frozenset()
+    """The IDs of the members to which this Keydeck member can't open new connections."""
+    full_disks: tuple[FullDisk, ...] = ()
 
     @property
     def hex_id(self) -> str:

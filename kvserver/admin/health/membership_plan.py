@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth, State, quorum
+from kvserver.admin.health.diagnosis import Health, MemberHealth, State, dependable_count, quorum
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.links import connected_count, cut_links
 
 IN_SYNC_PERCENT = 90
 """The share of the leader's log that a learner needs to be promoted (spec/cluster.md §3.4)."""
@@ -26,8 +27,8 @@ class Quorum:
     voters: int
     up: int
     unsure: int = 0
-    """How many of the `up` voters may be lagging. They count toward the current quorum, but
-    `survives` doesn't rely on them."""
+    """How many of the `up` voters may be lagging, or lack a connection to another voter. They count
+    toward the current quorum, but `survives` doesn't rely on them."""
 
     @property
     def needed(self) -> int:
@@ -77,7 +78,7 @@ class Plan:
 def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
     voters = [row for row in rows if not row.member.is_learner]
     running = [row for row in voters if row.can_acknowledge]
-    return Quorum(len(voters), len(running), sum(not row.is_dependable for row in running))
+    return Quorum(len(voters), len(running), len(running) - dependable_count(running))
 
 
 def start_flags(
@@ -232,7 +233,9 @@ def plan_add(
 
 def plan_promote(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
-    after = Quorum(before.voters + 1, before.up + 1 if row.is_usable else before.up, before.unsure)
+    up = before.up + 1 if row.is_usable else before.up
+    voters = [other for other in health.rows if other is row or not other.member.is_learner]
+    after = Quorum(before.voters + 1, up, up - dependable_count(voters))
     checks = (
         *_check_leader(health),
         Check("is-learner", row.member.is_learner, f"{row.member.label} is already a voter"),
@@ -283,6 +286,8 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
                 "The remaining voters would have no quorum: writes would stop permanently",
             )
         )
+    if warning := removal_warning(health, member.id):
+        checks.append(Check("others-connected", False, warning, is_required=False))
     if is_up and others_down and not member.is_learner:
         checks.append(
             Check(
@@ -308,6 +313,20 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
         "Clients configured with only this member's address will lose access.",
     ]
     return Plan(before, after, tuple(checks), tuple(points))
+
+
+def removal_warning(health: Health, member_id: int) -> str:
+    """Return a warning if cut links may keep the other voters from forming a quorum without this
+    member, or else ""."""
+    voters = [row for row in health.rows if not row.member.is_learner]
+    others = [row for row in voters if row.member.id != member_id]
+    running = [row.member for row in others if row.can_acknowledge]
+    links = cut_links(running)
+    is_voter = len(others) < len(voters)
+    if not (is_voter and links) or connected_count(running) >= quorum(len(others)):
+        return ""
+    pairs = ", or between ".join(f"{one.label} and {other.label}" for one, other in links)
+    return f"Writes may stop without this member, because there is no connection between {pairs}"
 
 
 def plan_update(

@@ -30,6 +30,11 @@ CERTIFICATE_END = "keydeck_certificate_expiry_timestamp_seconds"
 RETENTION_MIN = "keydeck_auto_compaction_retention_min_seconds"
 EARLY_COMPACTION = "keydeck_early_compaction_timestamp_seconds"
 MEMORY_SHORTAGE = "keydeck_memory_budget_shortage_seconds"
+SERVER_ID = "etcd_server_id"
+ACTIVE_PEERS = "etcd_network_active_peers"
+FAILED_PROBES = "keydeck_peer_failed_probes"
+DISK_FREE = "keydeck_disk_free_bytes"
+DISK_NEEDED = "keydeck_disk_needed_bytes"
 REQUESTS = "grpc_server_handled_total"
 REQUEST_TIMES = {
     "etcd_server_request_duration_seconds": "type",
@@ -69,6 +74,10 @@ class Metrics:
     def single(self, name: str) -> float | None:
         """The value of a metric without labels; None if the member doesn't report it."""
         return next((value for _, value in self.values(name)), None)
+
+    def by_label(self, name: str, label: str) -> dict[str, float]:
+        """Map each value of a metric's `label` to the metric's value."""
+        return {labels[label]: value for labels, value in self.values(name) if label in labels}
 
     def last_repair(self) -> tuple[str, float] | None:
         """Return the damaged part and the Unix time of the member's last repair, or None."""

@@ -30,7 +30,7 @@ from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, Timer
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
 from kvserver.admin.health.log_progress import LogProgress
-from kvserver.admin.health.metrics import read_metrics
+from kvserver.admin.health.metrics import ACTIVE_PEERS, SERVER_ID, read_metrics
 from kvserver.client.client import Client
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
@@ -62,8 +62,6 @@ TLS_REJECTION = re.compile(
     "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_"
     "|(client|server's) certificate"
 )
-ACTIVE_PEERS = "etcd_network_active_peers"
-SERVER_ID = "etcd_server_id"
 REPAIR = "keydeck_repair"
 """The beginning of the names of the metrics that a member serves during its repair."""
 REPAIRING = "keydeck_repairing"
@@ -424,7 +422,7 @@ class Observer:
             metrics = read_metrics(config, result.endpoint, REPAIR_SECONDS, REPAIR, SERVER_ID)
         except OSError:
             return None
-        ids = [labels.get("server_id") for labels, _ in metrics.values(SERVER_ID)]
+        ids = metrics.by_label(SERVER_ID, "server_id")
         if not metrics.total(REPAIRING) or (member.id and member.hex_id not in ids):
             return None
         if metrics.total(f"{REPAIR}_waiting"):

@@ -110,6 +110,9 @@ def _register_links(registry: Registry, network: PeerNetwork, membership: Member
     def active() -> Samples:
         return [(labels(peer.id), peer.active_since is not None) for peer in network.peers()]
 
+    def failed_probes() -> Samples:
+        return [(labels(peer.id), peer.stats.failed_probes) for peer in network.peers()]
+
     def disconnects() -> Samples:
         return [(labels(peer_id), peer.disconnects) for peer_id, peer in network.stats.items()]
 
@@ -119,4 +122,10 @@ def _register_links(registry: Registry, network: PeerNetwork, membership: Member
     registry.labelled("etcd_network_active_peers", "gauge", "1 for connected members.", active)
     registry.labelled(
         "etcd_network_disconnected_peers_total", "counter", "Lost connections.", disconnects
+    )
+    registry.labelled(
+        "keydeck_peer_failed_probes",
+        "gauge",
+        "Probes of a peer that have failed in a row. Each probe opens a new connection.",
+        failed_probes,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvserver.apply.applier import Applier
 from kvserver.lease.lessor import Lessor
 from kvserver.member.disk.defragmenter import Defragmenter
+from kvserver.member.disk.free_space import FreeSpace
 from kvserver.member.disk.stats import DISK_BUCKETS
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
@@ -65,6 +66,21 @@ def register_disk(
     )
     registry.counter(
         "keydeck_scrub_rows_total", "Rows that scrubs have verified.", lambda: stats.scrubbed_rows
+    )
+
+
+def register_free_space(registry: Registry, space: FreeSpace) -> None:
+    registry.labelled(
+        "keydeck_disk_free_bytes",
+        "gauge",
+        "Free space. The label `disk` is data, or wal for a separate disk with the log.",
+        lambda: [({"disk": disk.name}, disk.free_bytes) for disk in space.disks],
+    )
+    registry.labelled(
+        "keydeck_disk_needed_bytes",
+        "gauge",
+        "The space that should be free, for a copy of the data in use and the next log file.",
+        lambda: [({"disk": disk.name}, disk.needed_bytes) for disk in space.disks],
     )
 
 

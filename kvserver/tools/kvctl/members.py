@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -30,6 +31,8 @@ from kvserver.tools.kvctl.keys import CONSISTENCY_OPTION, parse_consistency
 BAD_MEMBER_ID = "bad member ID arg ({}), expecting ID in Hex"
 FULL_ID = re.compile("[0-9a-fA-F]{14,16}")
 """Text that is always treated as a member ID. Shorter hexadecimal text may be a name, like db1."""
+LINK_CHECK_SECONDS = 1.0
+"""The timeout of the requests before a removal. It is short, because that member is often down."""
 
 
 member = CtlGroup("member", help="List, add, change and remove members.")
@@ -161,7 +164,19 @@ def _member_argument(arguments: Sequence[str]) -> str:
 
 @member.command("remove", arguments="<name|ID>", help="Remove a member from the cluster.")
 def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _change_member(settings, _member_argument(arguments), Client.remove_member, "removed from")
+    _change_member(settings, _member_argument(arguments), _warn_and_remove, "removed from")
+
+
+def _warn_and_remove(client: Client, member_id: int) -> Any:
+    # Imported here, because the slow import would delay `kvctl --help`.
+    from kvserver.admin.health.doctor_checks import examine_links
+    from kvserver.admin.health.membership_plan import removal_warning
+
+    with Client(client.config) as observing_client:
+        health = examine_links(observing_client, LINK_CHECK_SECONDS)
+    if warning := removal_warning(health, member_id):
+        print(f"Warning: {warning}.", file=sys.stderr)
+    return client.remove_member(member_id)
 
 
 @member.command("update", arguments="<name|ID>", help="Change the peer URLs of a member.")

@@ -8,6 +8,7 @@ from typing import Any
 
 from kvserver.admin.health.diagnosis import Health, diagnose, quorum
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
+from kvserver.admin.health.metrics import Metrics
 
 STATUS = MemberStatus("3.7.1", 1000, 900, 0, 1, 4, 100, 100, 50, False, ())
 
@@ -37,3 +38,13 @@ def health_of(members: Iterable[Member]) -> Health:
     following = sum(bool(member.status and member.status.leader_id) for member in voters)
     peers = {member.id: member.status is not None for member in members}
     return diagnose(Observation(members, following >= quorum(len(voters)), 60.0, peers))
+
+
+def link_metrics(number: int, active: dict[int, bool], *lines: str) -> Metrics:
+    """Return a member's metrics with the state of its connection to each peer, and more `lines`."""
+    links = [
+        f'etcd_network_active_peers{{Local="{number:x}",Remote="{peer:x}"}} {int(is_active)}'
+        for peer, is_active in active.items()
+    ]
+    identity = [f'etcd_server_id{{server_id="{number:x}"}} 1', "etcd_server_version 1"]
+    return Metrics.parse("\n".join([*identity, *links, *lines]))
