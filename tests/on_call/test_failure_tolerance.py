@@ -220,7 +220,7 @@ def test_almost_full_disks_are_reported_but_temporary_copies_are_not(tmp_path: P
         leave_free(data, 110_000_000)
         leave_free(log, 70_000_000)
         with verdicts.never_warning():
-            for _ in polls(OUTAGE_SECONDS):
+            for _ in polls(OUTAGE_SECONDS, 0.1):
                 cluster[0].maintenance.Defragment(rpc_pb2.DefragmentRequest(), timeout=SECONDS_MAX)
         for disk in (data, log):
             leave_free(disk, 2_000_000)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import NamedTuple
 
 from kvserver.limits import WAL_SEGMENT_BYTES
@@ -19,7 +21,10 @@ from kvserver.storage.backend.environment import FULL_DISK_BYTES
 from kvserver.storage.datadir import TEMPORARY_PREFIXES, DataDir
 from kvserver.storage.filesystem import FileSystem
 
-INTERVAL_SECONDS = 5.0
+INTERVAL_SECONDS = 3.0
+MEASUREMENTS_KEPT = 4
+"""The best of this many measurements is reported, because a file system needs up to a second per
+gigabyte to free a deleted copy."""
 BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 
@@ -40,12 +45,20 @@ class FreeSpace:
     def __init__(
         self, scheduler: Scheduler, fs: FileSystem, layout: DataDir, backend: FileBackend
     ) -> None:
-        self.disks: list[DiskSpace] = []
+        self._recent: deque[list[DiskSpace]] = deque(maxlen=MEASUREMENTS_KEPT)
         self._job = Job(scheduler.maintenance, self._measure)
         self._loop = scheduler.loop
         self._fs = fs
         self._layout = layout
         self._backend = backend
+
+    @property
+    def disks(self) -> list[DiskSpace]:
+        best = {}
+        measured = chain.from_iterable(self._recent)
+        for disk in sorted(measured, key=lambda disk: disk.free_bytes - disk.needed_bytes):
+            best[disk.name] = disk
+        return sorted(best.values())
 
     def start(self) -> None:
         self._job.wake()
@@ -57,7 +70,7 @@ class FreeSpace:
         return False
 
     def _store(self, disks: asyncio.Future[list[DiskSpace]]) -> None:
-        self.disks = [] if disks.cancelled() else disks.result()
+        self._recent.append([] if disks.cancelled() else disks.result())
         self._job.wake(INTERVAL_SECONDS)
 
 
