@@ -106,7 +106,7 @@ class EarlyCompactor:
         self._compact_revision = 0
         self._used_share = 0.0
         self._lowest_share = math.inf
-        """The lowest `used_share` since the last compaction, or since this member's start."""
+        """The lowest `used_share` since the last compaction, and since there is old history."""
 
     def observe(self, now: float, revision: int, compact_revision: int, used_share: float) -> None:
         """Record the store's revisions, and the share of the quota that the pages in use take. Call
@@ -115,7 +115,10 @@ class EarlyCompactor:
             self._samples.append((now, revision))
         while self._samples[0][0] + self._retention_seconds_min < now:
             _, self._revision_max = self._samples.popleft()
-        if compact_revision != self._compact_revision:
+        # Growth is forgotten while no history is old enough to compact. Otherwise an import would
+        # cause a step as soon as the import itself is old enough, and couldn't be undone.
+        has_old_history = self._revision_max > max(compact_revision, 1)
+        if compact_revision != self._compact_revision or not has_old_history:
             self._lowest_share = used_share
         self._lowest_share = min(self._lowest_share, used_share)
         self._revision = revision

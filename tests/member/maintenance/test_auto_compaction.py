@@ -128,3 +128,11 @@ def test_new_leader_does_not_repeat_the_compaction_of_the_old_one() -> None:
     for now, compact_revision, share in ((1, 0, 0.1), (500, 0, 0.7), (1000, 250, 0.7)):
         follower.observe(now, now, compact_revision, share)
     assert follower.due(has_alarm=False) is None
+
+
+def test_short_import_into_a_quiet_cluster_stays_in_the_history() -> None:
+    compactor = EarlyCompactor(100.0)
+    for now in range(1000):
+        imported = min(max(now - 500, 0), 20)
+        compactor.observe(now, 50 + imported, 50, 0.61 + 0.003 * imported)
+        assert compactor.due(has_alarm=False) is None
