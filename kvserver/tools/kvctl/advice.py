@@ -68,7 +68,7 @@ ADVICE = (
     ),
     Advice(
         "database space exceeded",
-        "Compact the history, defragment and disarm the alarm. For the commands: kvctl doctor",
+        "Defragment and disarm the alarm, which loses nothing. For the commands: kvctl doctor",
         "recovery#the-database-is-full",
     ),
     Advice(

@@ -10,13 +10,14 @@ In text output, secrets such as passwords are *masked*: replaced by a placeholde
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 
 import click
 
-from kvserver.admin.batches import Leased
+from kvserver.admin.batches import Change, Leased
 from kvserver.admin.history.changes import paired
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
@@ -25,8 +26,10 @@ from kvserver.admin.values.change_summary import summarize, unpacked_pair
 from kvserver.admin.values.line_diff import hunks
 from kvserver.admin.values.secret_masks import labelled, masked, masked_pair
 from kvserver.admin.values.value_diff import Difference
+from kvserver.client import CallFailed
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
+from kvserver.storage.backend.record_size import stored_bytes
 from kvserver.tools.cli.arguments import (
     UNSIGNED,
     CommandFailed,
@@ -286,11 +289,14 @@ def undelete(
     changes = restoring_changes(connection, old, leased)
     if not changes:
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
+    revisions = {last_deletions[change.key].kv.mod_revision for change in changes}
+    export_advice = _export_advice(arguments[0], revisions)
+    _require_room(connection, changes, export_advice)
     for change in changes:
         print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")
     if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
         return
-    restored = write_if_unmodified(connection, changes)
+    restored = write_if_unmodified(connection, changes, export_advice)
     if restored < len(changes):
         raise CommandFailed(
             f"restored {restored} of {len(changes)} keys, then stopped because another client "
@@ -298,3 +304,34 @@ def undelete(
             "the rest"
         )
     print(f"restored {restored} {'key' if restored == 1 else 'keys'}")
+
+
+def _export_advice(prefix: str, deletion_revisions: set[int]) -> str:
+    first = min(deletion_revisions)
+    last = max(deletion_revisions)
+    text = (
+        "A compaction would erase the deleted values, so save them now: "
+        f"`kvctl export --rev {first - 1} -o deleted.ndjson {shlex.quote(prefix)}`."
+    )
+    if last > first:
+        text += (
+            f" The deletions continued until revision {last}; keys that were written meanwhile "
+            "need a later --rev."
+        )
+    return f"{text} When there is room, run `kvctl import deleted.ndjson`"
+
+
+def _require_room(connection: Connection, changes: Sequence[Change], advice: str) -> None:
+    """Raise `CommandFailed` if a second copy of the deleted values exceeds the quota. A full
+    database would have to be compacted, which erases the values that aren't restored yet."""
+    try:
+        status = connection.client.status()
+    except CallFailed:
+        return  # only root may be allowed to read the status
+    needed_bytes = sum(stored_bytes(len(one.key) + len(one.value or b"")) for one in changes)
+    room_bytes = max(status.dbSizeQuota - status.dbSizeInUse, 0)
+    if status.dbSizeQuota > 0 and needed_bytes > room_bytes:
+        raise CommandFailed(
+            f"nothing was restored, because the keys need about {human_size(needed_bytes)}, and "
+            f"only {human_size(room_bytes)} of the quota are free.\n{advice}"
+        )

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 
 import click
 
 from kvserver.admin.batches import Change, Leased, batched, txn_of
+from kvserver.client import CallFailed
 from kvserver.proto import kv_pb2
+from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection
+from kvserver.tools.kvctl.connection import Connection, failure_text
 
 PAGE_KEYS = 1000
 KEYS_ONLY_PAGE_KEYS = 10_000
@@ -65,12 +67,19 @@ def restoring_changes(
     return changes
 
 
-def write_if_unmodified(connection: Connection, changes: Iterable[Change]) -> int:
+def write_if_unmodified(connection: Connection, changes: Sequence[Change], advice: str = "") -> int:
     """Write `changes` in several transactions. Stop if another client has modified one of the keys
-    since it was read. Return the number of changes that were written."""
+    since it was read. Return the number of changes that were written.
+
+    If a request fails, raises `CommandFailed` with the number of remaining keys, and `advice`."""
     count = 0
     for batch in batched(changes):
-        if not connection.client.txn(*txn_of(batch)).succeeded:
-            break
+        try:
+            if not connection.client.txn(*txn_of(batch)).succeeded:
+                break
+        except CallFailed as failure:
+            remaining = f"{len(changes) - count} of {len(changes)} keys remain to be written."
+            text = f"{failure_text(failure)}\n{remaining} {advice}".rstrip()
+            raise CommandFailed(text, endpoint=failure.endpoint) from None
         count += len(batch)
     return count

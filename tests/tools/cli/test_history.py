@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import json
+import shlex
+from pathlib import Path
 
 import pytest
 
 from kvserver.admin.kubernetes_objects.objects import encode
+from kvserver.client import Put
+from kvserver.proto import rpc_pb2
+from kvserver.storage.backend.record_size import PAGE_BYTES
 from tests.console.support import shapes
+from tests.support.members.servers import keydeck_server, running, wait_until
+from tests.tools.cli.calling import call
+
+KEYS = 400_000 // PAGE_BYTES
 
 
 def put(done, key: str, value: bytes) -> int:
@@ -52,3 +61,25 @@ def test_diff_history_and_undelete_mask_the_same_secrets(done, key, shape) -> No
         assert "hunter" not in output
     done("del", key)
     assert "hunter" not in done("undelete", key)
+
+
+def test_undelete_that_does_not_fit_names_the_export(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    server = keydeck_server(tmp_path / "data", flags=["--quota-backend-bytes=4000000"])
+    with running(server), server.client() as client:
+        endpoint = f"--endpoints={server.endpoint}"
+        for batch in range(6):  # each value needs a whole page
+            client.txn([], [Put(f"/a/{batch}/{n}", bytes(PAGE_BYTES // 2)) for n in range(KEYS)])
+        deleted_at = client.delete("/a/", prefix=True).header.revision
+        wait_until(lambda: client.status().dbSizeInUse > 2_300_000, 60, "a flush")
+        refusal = call(endpoint, "undelete", "/a/", "--prefix", "--yes").err
+        assert "nothing was restored" in refusal and client.revision() == deleted_at
+        export = shlex.split(refusal.split("`")[1])[1:]
+        call(endpoint, *export)
+        assert Path("deleted.ndjson").read_text().count("/a/") >= 6 * KEYS
+
+        alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=1)
+        client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 60)
+        failure = call(endpoint, "undelete", "/a/0/", "--prefix", "--yes").err
+        assert f"{KEYS} of {KEYS} keys remain" in failure and "kvctl export --rev" in failure
+        assert "Compact" not in failure

@@ -86,6 +86,27 @@ def test_preview_and_result_of_a_write_to_a_full_database_lead_to_maintenance(
 
 
 @pytest.mark.integration
+def test_restore_into_a_full_database_is_resumed_after_its_source_is_compacted(
+    as_editor, member, store, put, prefix
+) -> None:
+    revision = put("a b c", b"only copy")
+    before = values(prefix)
+    store.client.delete(prefix, prefix=True)
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
+    restart_with(member, "--quota-backend-bytes=1")
+    result = apply(as_editor, page)
+    assert effect(result) == "The database was full"
+
+    restart_with(member, "--quota-backend-bytes=0")
+    with member.client() as client:
+        client.compact(client.revision())
+        for alarm in client.list_alarms().alarms:
+            client.disarm_alarm(alarm.memberID, alarm.alarm)
+    apply(as_editor, follow(as_editor, result, "Resume"))
+    assert values(prefix) == before
+
+
+@pytest.mark.integration
 def test_change_over_a_lowered_txn_limit_is_resumed_in_batches(as_editor, member, put, prefix):
     put("a/1 a/2 a/3 a/4 a/5")
     restart_with(member, "--max-txn-ops=3")
