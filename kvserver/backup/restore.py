@@ -2,7 +2,7 @@
 
 The state is given as a `Moment`, which names a stored snapshot and the changes after it:
 
-1. The snapshot is downloaded to an unnamed temporary file in `TMPDIR`.
+1. The snapshot is downloaded to an unnamed temporary file (`storage/temporary.py`).
 2. The changes are converted to the records that the cluster had stored. A record's *position* is
    its key in etcd's database: the encoded revision.
 3. The cluster's compaction is repeated, so that size and HashKV equal the cluster's.
@@ -45,6 +45,7 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image
+from kvserver.storage.bbolt.restore import NEW_LOG_BYTES
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.mvcc.hash_scan import SEED
@@ -55,6 +56,7 @@ from kvserver.storage.mvcc.revision import (
     revision_key,
     tombstone_key,
 )
+from kvserver.storage.temporary import no_room, require_room, room_bytes, temporary_directory
 
 UNKNOWN_TTL_SECONDS = 365 * 86400
 UNKNOWN_LOCK_TTL_SECONDS = 60
@@ -85,13 +87,21 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
     useless."""
     writer = ImageWriter()
     with open_state(moment) as state:
-        for name, slices in state.tables(drops_history=drops_history):
-            writer.begin(name)
-            for pairs in slices:
-                writer.add(pairs)
-                file.write(writer.take())
-            writer.end()
-        key_count = state.lease_of.count()
+        file.writelines(_pages(state, writer, drops_history=drops_history))
+        return _finish(state, writer, file)
+
+
+def _pages(state: State, writer: ImageWriter, *, drops_history: bool) -> Iterator[bytes]:
+    for name, slices in state.tables(drops_history=drops_history):
+        writer.begin(name)
+        for pairs in slices:
+            writer.add(pairs)
+            yield writer.take()
+        writer.end()
+
+
+def _finish(state: State, writer: ImageWriter, file: BinaryIO) -> Restored:
+    """Complete a snapshot file with its meta pages and its digest."""
     meta_pages = writer.finish()
     file.write(writer.take())
     file.seek(0)
@@ -102,16 +112,33 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
         digest.update(data)
     file.write(digest.digest())
     file.flush()
-    return Restored(key_count, file.tell(), state.notes)
+    return Restored(state.lease_of.count(), file.tell(), state.notes)
 
 
 @contextmanager
 def snapshot_file(moment: Moment, *, drops_history: bool = False) -> Iterator[tuple[str, Restored]]:
     """Write a snapshot of a moment to a temporary file, and yield its path and the result of the
     restore. The path works only in this process. The file disappears even if the process is
-    killed."""
+    killed.
+
+    Raises `NoRoom` before the disk is full. The error's size includes a data directory, because the
+    callers restore the snapshot."""
+    directory = temporary_directory()
+    download_bytes = moment.snapshot.size_bytes
+    if download_bytes > room_bytes(directory):
+        raise no_room(directory, 2 * download_bytes + NEW_LOG_BYTES)
+    writer = ImageWriter()
     with temporary_file() as file:
-        restored = write_snapshot(moment, file, drops_history=drops_history)
+        with open_state(moment) as state:
+            # Only reading the changes shows the result's size. If it doesn't fit, count the rest.
+            pages = _pages(state, writer, drops_history=drops_history)
+            for data in pages:
+                if len(data) > room_bytes(directory):
+                    rest_bytes = len(data) + sum(map(len, pages))
+                    later_bytes = file.tell() + rest_bytes + NEW_LOG_BYTES - download_bytes
+                    raise no_room(directory, rest_bytes + max(later_bytes, 0))
+                file.write(data)
+            restored = _finish(state, writer, file)
         file.seek(0)
         yield f"/dev/fd/{file.fileno()}", restored
 
@@ -176,6 +203,7 @@ def open_state(moment: Moment) -> Iterator[State]:
 
 
 def _download(moment: Moment, file: BinaryIO) -> Image:
+    require_room(temporary_directory(), moment.snapshot.size_bytes)
     moment.target.read(moment.snapshot.name, file)
     file.flush()
     try:

@@ -20,9 +20,10 @@ from typing import Any, BinaryIO, Protocol
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from kvserver.backup.errors import Damaged, TargetError
-from kvserver.errors import READ_ONLY_ADVICE, BackupError
+from kvserver.errors import READ_ONLY_ADVICE
 from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
+from kvserver.storage.temporary import NoRoom, temporary_directory
 
 URL_OPTIONS = ("endpoint", "region")
 PARTIAL = re.compile(r".*/\.keydeck-partial-(?P<time>\d+)-\w+")
@@ -200,20 +201,19 @@ class Directory:
 
 @contextmanager
 def temporary_space() -> Iterator[None]:
-    """Turn the error for a full `TMPDIR` into a `BackupError` that names the directory."""
+    """Turn the error for a full temporary directory into `NoRoom`."""
     try:
         yield
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             raise
-        text = f"there is no space for a temporary file in {tempfile.gettempdir()}"
-        raise BackupError(f"{text}: set TMPDIR to a larger directory") from None
+        raise NoRoom(temporary_directory()) from None
 
 
 @contextmanager
 def temporary_file() -> Iterator[BinaryIO]:
-    """Yield a file without a name in `TMPDIR`. Raises `BackupError` if there is no space for this
-    file. Errors of the caller's other files aren't converted."""
+    """Yield a file without a name in the temporary directory. Raises `NoRoom` if there is no space
+    for this file. Errors of the caller's other files aren't converted."""
     with temporary_space():
         raw = _TemporaryFile(_unnamed_descriptor(), "r+b")
     with io.BufferedRandom(raw) as file:
@@ -221,7 +221,7 @@ def temporary_file() -> Iterator[BinaryIO]:
 
 
 def _unnamed_descriptor() -> int:
-    with tempfile.TemporaryFile() as file:
+    with tempfile.TemporaryFile(dir=temporary_directory()) as file:
         return os.dup(file.fileno())
 
 

@@ -20,11 +20,12 @@ from kvserver.backup.errors import Damaged
 from kvserver.backup.restore import Restored, copies_around, read_records, snapshot_file
 from kvserver.backup.target import Target, temporary_space
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.bbolt.restore import NewCluster, restore
+from kvserver.storage.bbolt.restore import NewCluster, restore, restored_bytes
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone
+from kvserver.storage.temporary import require_room, temporary_directory
 
 CLUSTER = NewCluster("default", {"default": ("http://localhost:2380",)}, "verify")
 
@@ -72,10 +73,13 @@ def _restore(moment: Moment) -> Restored:
     with (
         snapshot_file(moment) as (path, restored),
         temporary_space(),
-        tempfile.TemporaryDirectory(prefix="keydeck-verify-") as directory,
+        tempfile.TemporaryDirectory(
+            prefix="keydeck-verify-", dir=temporary_directory()
+        ) as directory,
     ):
         layout = DataDir.at(directory)
         try:
+            require_room(temporary_directory(), restored_bytes(path))
             restore(RealFileSystem(), path, layout, CLUSTER)
         except ImageError as error:
             raise Damaged(f"{moment.snapshot.name} can't be restored: {error}") from None

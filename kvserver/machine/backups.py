@@ -10,12 +10,14 @@ variables of the user who runs the command.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
 from pathlib import Path
+from typing import TypeVar
 from urllib.parse import unquote, urlsplit
 
 from kvserver.backup import Catalog, TargetError, open_target, read_catalog, read_keys
+from kvserver.backup.target import Directory
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.waiting import in_thread
 from kvserver.errors import BackupError
@@ -26,6 +28,7 @@ from kvserver.machine.validation import check_backup_url, is_backup_variable
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import CommandFailed
 
+T = TypeVar("T")
 BACKUP_FOLDERS = {"snapshots", "heads", "changes", "compactions", "users", "lost+found"}
 SILENCE_SECONDS = 10.0
 """How long a backup may store nothing before it counts as stopped. A running backup stores its
@@ -68,10 +71,28 @@ def directory_of(backup: Mapping[str, str]) -> Path | None:
     return Path(url) if url.startswith("/") else None
 
 
-def as_owner(machine: Machine, backup: Mapping[str, str]) -> AbstractContextManager[None]:
-    """Return `Machine.as_owner_of` for the backup's directory, if it has one."""
-    directory = directory_of(backup)
-    return machine.as_owner_of(directory) if directory else nullcontext()
+class _OwnersDirectory(Directory):
+    """A backup's directory that is read with its owner's permissions (`Machine.as_owner_of`). They
+    apply only during each read, because that user can't create temporary files on the data disk."""
+
+    def __init__(self, machine: Machine, root: Path) -> None:
+        super().__init__(root)
+        self._machine = machine
+
+    def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
+        return self._as_owner(super().list(folder, after))
+
+    def chunks(self, name: str) -> Iterator[bytes]:
+        return self._as_owner(super().chunks(name))
+
+    def _as_owner(self, items: Iterator[T]) -> Iterator[T]:
+        user = self._machine.service_owning(self._root)
+        while True:
+            with self._machine.system.acting_as(user) if user else nullcontext():
+                item = next(items, None)
+            if item is None:
+                return
+            yield item
 
 
 def catalog_of(machine: Machine, backup: Mapping[str, str], *, waits: bool = False) -> Catalog:
@@ -84,13 +105,10 @@ def catalog_of(machine: Machine, backup: Mapping[str, str], *, waits: bool = Fal
         target = open_target(backup["BACKUP_URL"])
     finally:
         _use_credentials(shell)
-
-    def read() -> Catalog:
-        with as_owner(machine, backup):
-            return read_catalog(target)
-
+    if directory := directory_of(backup):
+        target = _OwnersDirectory(machine, directory)
     try:
-        return in_thread(read).result(None if waits else STORAGE_SECONDS)
+        return in_thread(lambda: read_catalog(target)).result(None if waits else STORAGE_SECONDS)
     except TimeoutError:
         raise TargetError(f"{target.url} hasn't responded for {STORAGE_SECONDS:.0f} s") from None
 
@@ -266,17 +284,19 @@ def newest_settings(
     """Return the cluster settings stored in the backup at `url`, or `known` if those are newer.
 
     `url` defaults to the backup that `known` names. If the settings say that the backup has moved,
-    the new location is read too. An unreadable backup is ignored."""
+    the new location is read too. An unreadable backup only causes a warning."""
     visited = {""}
     url = url or known.backup_url
     while url not in visited:
         visited.add(url)
-        with suppress(BackupError):
-            backup, catalog = find_credentials(machine, at_url(known.backup, url))
+        try:
+            _, catalog = find_credentials(machine, at_url(known.backup, url))
             last = catalog.newest()
-            with as_owner(machine, backup):
-                moment = last.at_revision(last.last_revision)
-                found = read_keys(moment, prefix_range(SETTINGS_KEY.encode()))
+            moment = last.at_revision(last.last_revision)
+            found = read_keys(moment, prefix_range(SETTINGS_KEY.encode()))
+        except (BackupError, OSError) as error:
+            print(f"Warning: The cluster's latest settings can't be read from {url}: {error}.")
+        else:
             for stored in found:
                 known = newest(known, decrypt(stored.value, authorities))
         url = known.backup_url

@@ -96,6 +96,12 @@ class Cluster:
 
     def remove_member(self, member_id: int) -> None:
         """Remove a member. A leader first transfers its leadership, which avoids an election."""
+        self.move_leadership_from(member_id)
+        with self.client() as client, unless_done(errors.MemberNotFound):
+            client.remove_member(member_id)
+
+    def move_leadership_from(self, member_id: int) -> None:
+        """If this member is the leader, make another voter the leader."""
         health = self.health()
         if health.leader and health.leader.id == member_id and health.leader.reached_at:
             voters = [row for row in health.rows if not (row.is_leader or row.member.is_learner)]
@@ -104,8 +110,6 @@ class Cluster:
                 raise NotYet("no other member can take over as the leader: run `kvctl doctor`")
             with self.client() as client:
                 client.move_leader(successor.id)
-        with self.client() as client, unless_done(errors.MemberNotFound):
-            client.remove_member(member_id)
 
     def enable_authentication(self) -> None:
         with self.client() as client:

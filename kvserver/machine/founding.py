@@ -11,15 +11,12 @@ The order of the steps makes an interruption harmless:
 
 from __future__ import annotations
 
-import os
 import shutil
-import tempfile
-from contextlib import closing
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from kvserver.limits import BACKEND_MAP_BYTES_MIN
 from kvserver.machine import services
 from kvserver.machine.addresses import peer_url
 from kvserver.machine.cluster import Cluster
@@ -28,12 +25,12 @@ from kvserver.machine.restore_sources import Data
 from kvserver.machine.state import State
 from kvserver.machine.steps import Step, retry
 from kvserver.membership import cluster_id
-from kvserver.storage.backend.lmdb import LmdbBackend
+from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import ClockBump
-from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.restore import NewCluster, random_token, restore
+from kvserver.storage.bbolt.tables import Tables
 from kvserver.storage.datadir import DataDir
-from kvserver.storage.filesystem import RealFileSystem, require_space
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.progress import progress_bar
 
@@ -95,22 +92,25 @@ def _prepare(machine: Machine, cluster: NewCluster, data: Data | None) -> None:
     services.create_users(machine)
     machine.data.mkdir(mode=0o700, parents=True, exist_ok=True)
     machine.hand_over(machine.data, SERVER_USER)
-    fs = RealFileSystem()
     target = DataDir.at(str(_prepared_directory(machine, id_of(cluster))))
-    # Root opens the source, and the server's user gets a copy.
-    with open(data.path if data else os.devnull, "rb") as source, machine.as_owner_of(machine.data):
+    bump = ClockBump(machine.system.now()) if data else None
+    # Root opens the source, and the server's user writes the directory.
+    with (
+        open_backup(data.path, needs_digest=False) if data else nullcontext(_NoData()) as contents,
+        machine.as_owner_of(machine.data),
+        progress_bar(counts_bytes=True) as update,
+    ):
         machine.new_data.mkdir(exist_ok=True)
-        require_space(fs, str(machine.data), os.fstat(source.fileno()).st_size)
-        with tempfile.TemporaryDirectory() as directory, progress_bar(counts_bytes=True) as update:
-            path = f"{directory}/db"
-            if data:
-                with open(path, "wb") as copy:
-                    shutil.copyfileobj(source, copy)
-            else:
-                with closing(LmdbBackend(path, BACKEND_MAP_BYTES_MIN)) as backend:
-                    Importer(backend).flush()
-            bump = ClockBump(machine.system.now()) if data else None
-            restore(fs, path, target, cluster, skip_hash_check=True, bump=bump, on_progress=update)
+        restore(RealFileSystem(), contents, target, cluster, bump=bump, on_progress=update)
+
+
+class _NoData:
+    """The contents of an empty snapshot."""
+
+    size_bytes = 0
+
+    def tables(self) -> Tables:
+        return iter(())
 
 
 def founding_steps(machine: Machine, state: State) -> list[Step]:

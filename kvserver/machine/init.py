@@ -27,6 +27,8 @@ from kvserver.machine.restore_sources import Data, Source, open_source
 from kvserver.machine.state import Authorities, Settings, State
 from kvserver.machine.steps import Step, retry
 from kvserver.proto import auth_pb2
+from kvserver.storage.bbolt.restore import NEW_LOG_BYTES
+from kvserver.storage.temporary import require_room
 from kvserver.tls.authority import new_authority
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
@@ -81,6 +83,8 @@ def _checked_for_new_machine(machine: Machine, request: InitRequest) -> InitRequ
     address = checks.checked_address(machine, request.address)
     checks.check_ports(machine, address, runs_console=True)
     checks.check_backup_user(machine)
+    if not request.source.location:
+        require_room(str(machine.data_disk), NEW_LOG_BYTES)
     # Reject a clock that shows a time before 2025. A later restore would fail with such a clock,
     # because it computes its revision from the seconds since the start of that year.
     checks.check_clock_is_after(machine, REVISION_EPOCH_SECONDS, "Keydeck's revisions begin")

@@ -21,9 +21,11 @@ from kvserver.machine.discovery import REQUEST_SECONDS, find_settings, root_conf
 from kvserver.machine.join_plan import Candidate, JoinPlan, plan_join
 from kvserver.machine.learner import become_voter
 from kvserver.machine.machine import Machine
-from kvserver.machine.restore_sources import own_revision
+from kvserver.machine.restore_sources import DamagedData, UnreadableData, own_revision
 from kvserver.machine.state import Invitation, Settings, State
 from kvserver.machine.steps import NotYet, Step, retry
+from kvserver.storage.bbolt.restore import NEW_LOG_BYTES
+from kvserver.storage.temporary import require_room
 from kvserver.tools.cli.arguments import CommandFailed, os_reason
 
 
@@ -89,6 +91,8 @@ def join_steps(
         start = partial(services.start, machine, services.MEMBER)
         return [Step("Keep the member that this machine already has", start)]
 
+    if plan.adds_member:
+        _check_room(machine, [*plan.staying_members, *plan.remove_last])
     if not discards_writes:
         _refuse_to_lose_writes(machine, settings)
     runs_console = settings.console_address not in map(address_of, plan.staying_members)
@@ -143,6 +147,11 @@ def _refuse_outdated_invitation(invitation: Invitation) -> None:
         )
 
 
+def _check_room(machine: Machine, members: Sequence[Member]) -> None:
+    sizes = [member.status.db_in_use_bytes for member in members if member.status]
+    require_room(str(machine.data_disk), max(sizes, default=0) + NEW_LOG_BYTES)
+
+
 def _refuse_to_lose_writes(machine: Machine, invited: Settings) -> None:
     """Fail if this machine has another cluster's data, unless the user has already given up all of
     that data by confirming a restore."""
@@ -150,17 +159,21 @@ def _refuse_to_lose_writes(machine: Machine, invited: Settings) -> None:
     if record is None or record.cluster_id == invited.cluster_id:
         return
     known_revision = invited.replaced_revision(record.cluster_id)
-    revision = own_revision(machine)
-    if revision is None:
-        writes = "writes that can't be read now"
-    elif revision <= known_revision:
-        return
-    elif known_revision:
-        writes = (
-            f"writes that the restore didn't know of (revisions {known_revision + 1} to {revision})"
-        )
+    try:
+        revision = own_revision(machine)
+    except DamagedData as damage:
+        writes = f"damaged data ({damage}), which may include later writes"
+    except UnreadableData as error:
+        raise CommandFailed(
+            f"this machine's old data can't be checked for writes that the cluster lacks: {error}"
+        ) from None
     else:
+        if revision <= known_revision:
+            return
         writes = f"its writes up to revision {revision}"
+        if known_revision:
+            revisions = f"revisions {known_revision + 1} to {revision}"
+            writes = f"writes that the restore didn't know of ({revisions})"
     raise CommandFailed(
         f"this machine was a member of the cluster {record.cluster_id:x}, and has {writes}. "
         f"Joining doesn't copy them to the cluster {invited.cluster_id:x}. To join anyway and set "
@@ -223,6 +236,11 @@ def _membership_steps(
         return steps + removals(plan.remove_last)
     if (machine.data / "member").exists() or machine.system.is_running(services.MEMBER):
         steps.append(Step(f"Set the old data aside in {machine.old_data}", stop_and_set_data_aside))
+    if plan.staying_members:
+        # The leader sends the data, and the old member's data may be the reason for replacing it.
+        for member in plan.remove_last:
+            move = partial(retry, partial(cluster.move_leadership_from, member.id))
+            steps.append(Step(f"Make sure that {described(member)} isn't the leader", move))
     text = f"Add {state.name} ({state.address}) as a learner, copy the data, and promote it"
     steps.append(Step(text, partial(become_voter, machine, cluster)))
     return steps + removals(plan.remove_last)

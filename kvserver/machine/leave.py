@@ -23,11 +23,12 @@ from kvserver.tools.cli.arguments import CommandFailed
 
 @dataclass(frozen=True, slots=True)
 class Departure:
-    """The plan of `keydeck leave`. `notes` say what the user should do afterwards."""
+    """The plan of `keydeck leave`. The user confirms its `effects`, and `notes` say what to do
+    afterwards."""
 
     steps: list[Step]
+    effects: list[str]
     notes: list[str]
-    is_last_member: bool
 
 
 def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
@@ -38,14 +39,21 @@ def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
     addresses = {*settings.addresses, *machine.peer_addresses()}
     with Client(root_config(state.authorities, sorted(addresses))) as client:
         health = examine_links(client, REQUEST_SECONDS, settings.cluster_id)
+    own = _own_member(machine, health)
+    if own and own.is_running and state.address not in machine.system.addresses():
+        effect = (
+            f"The member {state.name} runs at {state.address}, which isn't this machine's address. "
+            "It stays in the cluster; only this machine's copy is retired."
+        )
+        return Departure(_local_steps(machine), [effect, *_losses(machine)], _old_keys(machine))
     steps = []
+    effects = [f"This retires the member {state.name} ({state.address})."]
     if health.has_quorum and health.has_member_list:
         voters = {address_of(row.member) for row in health.rows if not row.member.is_learner}
-        own = _own_member(machine, health)
         if own and voters != {state.address}:
             check_removal(health, own)
             if warning := removal_warning(health, own.member.id):
-                print(f"Warning: {warning}.")
+                effects.append(f"Warning: {warning}.")
             remove = partial(_remove, machine, Cluster(state.authorities, settings), own.member.id)
             steps.append(Step(f"Remove {described(own.member)} from the cluster", remove))
     else:
@@ -56,12 +64,15 @@ def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
                 "cluster may need it. Check the network, and start the stopped members. If the "
                 "member was already removed, or the cluster was replaced, add --force"
             )
-    steps += [
-        Step("Stop the services, and remove their units", partial(services.uninstall, machine)),
-        Step(f"Set the data aside in {machine.old_data}", machine.set_data_aside),
-        Step(f"Delete the keys and settings in {machine.etc}", machine.delete_keys),
-    ]
     others = sorted(voters - {state.address})
+    if not others:
+        effects.append("This is the last member, so the cluster ends.")
+    effects += _losses(machine)
+    if not (others and health.has_quorum):
+        effects.append(
+            "  - the keys of the CAs. Unless another machine or a saved invitation has them, all "
+            "applications will need new certificates"
+        )
     notes = []
     if others and settings.console_address == state.address:
         notes.append(
@@ -70,9 +81,32 @@ def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
         )
     if health.has_quorum and 0 < len(others) < 3:
         notes.append("The cluster has fewer than three members, so it survives no failure.")
-    for directory in machine.old_settings():
-        notes.append(f"{directory} has the keys of an earlier cluster. Delete it if it is unused.")
-    return Departure(steps, notes, is_last_member=not others)
+    return Departure([*steps, *_local_steps(machine)], effects, [*notes, *_old_keys(machine)])
+
+
+def _local_steps(machine: Machine) -> list[Step]:
+    return [
+        Step("Stop the services, and remove their units", partial(services.uninstall, machine)),
+        Step(f"Set the data aside in {machine.old_data}", machine.set_data_aside),
+        Step(f"Delete the keys and settings in {machine.etc}", machine.delete_keys),
+    ]
+
+
+def _losses(machine: Machine) -> list[str]:
+    lines = [
+        "Its data is set aside, but these can't be recovered:",
+        f"  - the certificates and settings in {machine.etc}, including your changes",
+    ]
+    if machine.variables("console"):
+        lines.append("  - the console's key, which its saved credentials and alert recipients need")
+    return lines
+
+
+def _old_keys(machine: Machine) -> list[str]:
+    return [
+        f"{directory} has the keys of an earlier cluster. Delete it if it is unused."
+        for directory in machine.old_settings()
+    ]
 
 
 def _own_member(machine: Machine, health: Health) -> MemberHealth | None:

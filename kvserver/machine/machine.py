@@ -187,6 +187,11 @@ class Machine:
     # The data
 
     @property
+    def data_disk(self) -> Path:
+        """The data directory or, on a new machine, the nearest directory above it."""
+        return next(path for path in (self.data, *self.data.parents) if path.exists())
+
+    @property
     def has_data(self) -> bool:
         """Whether the data directory has a WAL or a member record. Other files don't count, because
         a server that refuses to start creates them too."""

@@ -33,6 +33,7 @@ from kvserver.machine.state import Invitation, State, parse_invitation, to_json
 from kvserver.machine.steps import Step, print_steps, retry, run_steps
 from kvserver.machine.system import System
 from kvserver.platform.clock import local
+from kvserver.storage.temporary import temporary_files_in
 from kvserver.tools.cli.arguments import CommandFailed, Settings, prepare_process, run
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvctl.backup import moment_options, refuse_empty
@@ -79,8 +80,10 @@ class MachineCommand(click.Command):
         systemd, or if a request to the cluster fails."""
         assert self.callback is not None
         ctx.obj.system.check()
+        machine = Machine(ctx.obj.system)
         try:
-            self.callback(Machine(ctx.obj.system), **ctx.params)
+            with temporary_files_in(str(machine.data_disk)):
+                self.callback(machine, **ctx.params)
         except CallFailed as failure:
             raise CommandFailed(
                 f"{failure_text(failure)}. Check the cluster with `kvctl doctor`"
@@ -390,16 +393,16 @@ def _require_confirmation(question: str) -> None:
 def leave_command(machine: Machine, is_forced: bool, is_confirmed: bool, is_dry_run: bool) -> None:
     """Retire this machine: remove its member, stop the services, and delete the keys.
 
-    The data is set aside. Afterwards, `keydeck init` or `keydeck join` works here again."""
+    The command says what can't be recovered, and asks for confirmation. The data is set aside.
+    Afterwards, `keydeck init` or `keydeck join` works here again."""
     with machine.locked():
         departure = plan_leave(machine, is_forced=is_forced)
-        if departure.is_last_member:
-            print("This is the last member. The cluster ends, and the keys of its CAs are deleted.")
-            if not (is_dry_run or is_confirmed):
-                _require_confirmation("End the cluster?")
+        print(*departure.effects, sep="\n")
         if is_dry_run:
             print_steps(departure.steps)
             return
+        if not is_confirmed:
+            _require_confirmation("Retire this machine?")
         run_steps(departure.steps)
     print("\nThis machine is no longer a member.", *departure.notes, sep="\n")
 
@@ -439,7 +442,6 @@ def main() -> NoReturn:
     prepare_process()
     os.umask(0o022)  # the services must be able to enter the directories
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # don't log each failed TLS handshake
-    os.environ.setdefault("TMPDIR", "/var/tmp")  # /tmp may be too small for a snapshot
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # shows each step at once through ssh
     with suppress(PermissionError):

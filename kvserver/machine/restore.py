@@ -31,7 +31,7 @@ from kvserver.machine import backups, checks, founding, services
 from kvserver.machine.cluster import observe
 from kvserver.machine.discovery import running_members
 from kvserver.machine.machine import Machine
-from kvserver.machine.restore_sources import Data, Source, open_source, own_revision
+from kvserver.machine.restore_sources import Data, Source, UnreadableData, open_source, own_revision
 from kvserver.machine.state import Authorities, Invitation, Settings, decrypt, newest
 from kvserver.machine.steps import Step
 from kvserver.tools.cli.arguments import CommandFailed
@@ -55,11 +55,13 @@ class Request:
 
 
 class Copy(NamedTuple):
-    """A copy of a cluster's data, and its last revision."""
+    """A copy of a cluster's data, and its last revision. If the copy can't be read, `failure` is
+    the reason, and the revision is 0."""
 
     description: str
     cluster_id: int
     revision: int
+    failure: str = ""
 
 
 class OldBackup(NamedTuple):
@@ -103,6 +105,8 @@ def restore_steps(
         old_cluster.add_addresses(*clusters, restored)
         old_cluster.refuse_if_running(old_backups)
         copies = _find_copies(machine, request.source, data, old_backups)
+        if restored:
+            copies += _replaced_copies(restored.cluster_id, clusters, old_backups, copies)
         print(*describe_losses(data.contents.revision, restored, copies), sep="\n")
         voter_lists = [old_cluster.recorded_voters(), *(known.addresses for known in clusters)]
         require_lost(voter_lists, address, request.lost_addresses)
@@ -255,17 +259,43 @@ def _refuse_growing_backup(machine: Machine, backup: Mapping[str, str]) -> None:
 def _find_copies(
     machine: Machine, source: Source, data: Data, old_backups: Sequence[OldBackup]
 ) -> list[Copy]:
-    """Return the copies of the old data that can be read: this machine's, and the backups'."""
+    """Return the copies of the old data: this machine's, and the backups'."""
     copies = []
-    if record := machine.member_record():
+    if machine.has_data:
+        record = machine.member_record()
+        cluster_id = record.cluster_id if record else 0
         is_local = source.location == str(machine.data)
-        if revision := data.contents.revision if is_local else own_revision(machine):
-            copies.append(Copy("This machine's data", record.cluster_id, revision))
+        try:
+            revision = data.contents.revision if is_local else own_revision(machine)
+            copies.append(Copy("This machine's data", cluster_id, revision))
+        except UnreadableData as error:
+            copies.append(Copy("This machine's data", cluster_id, 0, str(error)))
     for backup in old_backups:
         last = backup.catalog.newest()
         description = f"The backup {last.target.url}, which ends at {time_text(last.end)},"
         copies.append(Copy(description, last.cluster_id, last.last_revision))
     return copies
+
+
+def _replaced_copies(
+    cluster_id: int,
+    clusters: Sequence[Settings],
+    old_backups: Sequence[OldBackup],
+    known: Sequence[Copy],
+) -> list[Copy]:
+    """Return the most complete copy of a cluster that an earlier restore has replaced, unless a
+    `known` copy is as complete. It matters when that restore is undone."""
+    copies = [copy for copy in known if copy.cluster_id == cluster_id]
+    for backup in old_backups:
+        for period in backup.catalog.periods:
+            if period.cluster_id == cluster_id:
+                description = f"The backup {period.target.url}, at {time_text(period.end)},"
+                copies.append(Copy(description, cluster_id, period.last_revision))
+    description = "The data that an earlier restore has replaced"
+    for settings in clusters:
+        copies.append(Copy(description, cluster_id, settings.replaced_revision(cluster_id)))
+    latest = max(copies, key=lambda copy: copy.revision)
+    return [] if latest in known else [latest]
 
 
 def describe_losses(revision: int, settings: Settings | None, copies: Sequence[Copy]) -> list[str]:
@@ -275,7 +305,11 @@ def describe_losses(revision: int, settings: Settings | None, copies: Sequence[C
     a cluster with other CAs."""
     lines = ["All later changes of keys, users and roles will be lost."]
     for copy in copies:
-        if settings and copy.cluster_id == settings.cluster_id:
+        if copy.failure:
+            lines.append(
+                f"  {copy.description} may have later writes, but can't be read: {copy.failure}."
+            )
+        elif settings and copy.cluster_id == settings.cluster_id:
             if copy.revision > revision:
                 lines.append(
                     f"  {copy.description} has later writes, up to revision {copy.revision}."
@@ -294,7 +328,7 @@ def describe_losses(revision: int, settings: Settings | None, copies: Sequence[C
 
 def _replaced_revisions(old: Settings, copies: Sequence[Copy]) -> dict[str, int]:
     revisions = {f"{old.cluster_id:x}": 0, **old.replaced_revisions}
-    for copy in copies:
+    for copy in filter(lambda copy: copy.cluster_id, copies):
         hex_id = f"{copy.cluster_id:x}"
         revisions[hex_id] = max(revisions.get(hex_id, 0), copy.revision)
     return revisions

@@ -5,31 +5,46 @@ The source itself is never changed."""
 from __future__ import annotations
 
 import os
-import shutil
-import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
 from kvserver.backup import snapshot_file, time_text
-from kvserver.errors import FatalError, KeydeckError
+from kvserver.errors import DamagedDatabase, FatalError, KeydeckError
 from kvserver.machine import backups
 from kvserver.machine.machine import Machine
 from kvserver.machine.state import SETTINGS_KEY
 from kvserver.proto import auth_pb2, kv_pb2
 from kvserver.storage.backend.file_lock import read_lock
+from kvserver.storage.backend.intact_rows import UndamagedRows
 from kvserver.storage.backend.tables import AUTH_USERS, KEY
 from kvserver.storage.bbolt.backup_file import open_backup
+from kvserver.storage.bbolt.restore import NEW_LOG_BYTES, restored_bytes
 from kvserver.storage.datadir import DataDir, holds_etcd_database
-from kvserver.storage.filesystem import RealFileSystem, require_space
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
+from kvserver.storage.temporary import require_room
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.kvctl.backup import moment_in
 from kvserver.tools.kvutl.database import refuse_compressed
-from kvserver.tools.kvutl.salvage import copy_intact_data
+from kvserver.tools.kvutl.salvage import (
+    DatabaseCopy,
+    IntactData,
+    intact_data,
+    read_rows,
+    temporary_copy,
+)
+
+
+class UnreadableData(Exception):
+    """This machine's data can't be read. The message is the reason."""
+
+
+class DamagedData(UnreadableData):
+    """This machine's data is damaged, so trying again doesn't help."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +97,11 @@ class Data:
 
 @contextmanager
 def open_source(machine: Machine, source: Source, backup: Mapping[str, str]) -> Iterator[Data]:
-    """Verify the data of `source`, and yield it. Temporary files are in TMPDIR.
+    """Verify the data of `source`, and yield it. Temporary files are on the data disk.
 
     `backup` has the variables of the cluster's continuous backup, if any. Raises `CommandFailed` if
-    `source` is missing or invalid, `KeydeckError` if the data is damaged, and `OSError` if a file
-    operation fails."""
+    `source` is missing or invalid, `KeydeckError` if the data is damaged or the disk has no room
+    for it, and `OSError` if a file operation fails."""
     location = source.location or backup.get("BACKUP_URL")
     if not location:
         raise CommandFailed(
@@ -102,29 +117,47 @@ def open_source(machine: Machine, source: Source, backup: Mapping[str, str]) -> 
         )
     with ExitStack() as files:
         if source.is_backup:
-            yield _read_backup(machine, source, backups.at_url(backup, location), files)
+            data = _read_backup(machine, source, backups.at_url(backup, location), files)
         elif source.is_data_directory:
-            yield _read_data_directory(machine, location, files)
+            data = _read_data_directory(machine, location, files)
         else:
-            yield _read_snapshot(machine, location, files)
+            data = _read_snapshot(machine, location, files)
+        require_room(str(machine.data_disk), restored_bytes(data.path))
+        yield data
 
 
-def own_revision(machine: Machine) -> int | None:
-    """Return the last revision in this machine's database and log, or None if they can't be
-    read."""
-    errors = (CommandFailed, KeydeckError, OSError)
-    with suppress(*errors), open_source(machine, Source(str(machine.data)), {}) as data:
-        return data.contents.revision
-    return None
+def own_revision(machine: Machine) -> int:
+    """Return the last revision in this machine's database and log. Raises `DamagedData` if they are
+    damaged, and `UnreadableData` if room, memory or a permission is missing."""
+    source = DataDir.at(str(machine.data))
+    try:
+        with ExitStack() as files:
+            with machine.as_owner_of(machine.data):
+                # A damaged database isn't salvaged, because that would load it into memory.
+                rows = UndamagedRows(_open_database(source, files))
+                try:
+                    data = intact_data(RealFileSystem(), source, rows)
+                except FatalError as error:  # the log belongs to another member
+                    raise DamagedData(str(error)) from None
+            if data.log.problem:
+                raise DamagedData(data.log.problem)
+            return _copy(machine, data, files).revision
+    except DamagedDatabase as error:
+        raise DamagedData(str(error)) from None
+    except FileNotFoundError as error:
+        raise DamagedData(f"{error.filename} is missing") from None
+    except MemoryError:
+        raise UnreadableData("out of memory") from None
+    except (CommandFailed, KeydeckError, OSError) as error:
+        raise UnreadableData(str(error)) from None
 
 
 def _read_backup(
     machine: Machine, source: Source, backup: Mapping[str, str], files: ExitStack
 ) -> Data:
     _, catalog = backups.find_credentials(machine, backup, waits=True)
-    with backups.as_owner(machine, backup):
-        moment = moment_in(catalog, source.at, source.revision, source.timeline)
-        path, restored = files.enter_context(snapshot_file(moment, drops_history=True))
+    moment = moment_in(catalog, source.at, source.revision, source.timeline)
+    path, restored = files.enter_context(snapshot_file(moment, drops_history=True))
     description = f"the state of {time_text(moment.time)} in {moment.target.url}"
     return Data(path, description, list(restored.notes), _summarize(path, needs_digest=True))
 
@@ -138,20 +171,40 @@ def _read_snapshot(machine: Machine, location: str, files: ExitStack) -> Data:
 
 def _read_data_directory(machine: Machine, location: str, files: ExitStack) -> Data:
     fs = RealFileSystem()
-    data = DataDir.at(location)
-    with machine.as_owner_of(Path(data.member)), tempfile.TemporaryDirectory() as directory:
-        if holds_etcd_database(fs, data):
-            raise CommandFailed(
-                f"{location} is a data directory of etcd: use the file that `etcdctl snapshot "
-                "save` writes instead"
-            )
-        data = _copy_if_locked(data, DataDir.at(directory))
-        with suppress(FileNotFoundError):  # the log alone may be enough
-            require_space(fs, directory, os.path.getsize(data.database))
-        losses = copy_intact_data(fs, data, f"{directory}/db")
-        path = _keep_open(f"{directory}/db", files)
-    warnings = [f"{loss}." for loss in losses]
-    return Data(path, f"the data in {location}", warnings, _summarize(path, needs_digest=False))
+    source = DataDir.at(location)
+    with ExitStack() as source_files:
+        with machine.as_owner_of(Path(source.member)):
+            if holds_etcd_database(fs, source):
+                raise CommandFailed(
+                    f"{location} is a data directory of etcd: use the file that `etcdctl snapshot "
+                    "save` writes instead"
+                )
+            rows = None  # the log alone may be enough
+            if fs.exists(source.database):
+                rows = read_rows(_open_database(source, source_files))
+            data = intact_data(fs, source, rows)
+        # The new data directory is built while the copy exists.
+        require_room(str(machine.data_disk), 2 * data.size_bytes + NEW_LOG_BYTES)
+        copy = _copy(machine, data, files)
+    warnings = [f"{loss}." for loss in copy.losses]
+    contents = _summarize(copy.path, needs_digest=False)
+    return Data(copy.path, f"the data in {location}", warnings, contents)
+
+
+def _open_database(source: DataDir, files: ExitStack) -> int:
+    """Open a member's database, also if the member is running, and return the file descriptor.
+
+    The member isn't stopped, because the user hasn't confirmed the restore yet. Reading is safe,
+    because a member without a quorum doesn't change its data."""
+    try:
+        return files.enter_context(read_lock(source.database)).fileno()
+    except FatalError:
+        return files.enter_context(open(source.database, "rb")).fileno()
+
+
+def _copy(machine: Machine, data: IntactData, files: ExitStack) -> DatabaseCopy:
+    with machine.as_owner_of(machine.data_disk):
+        return files.enter_context(temporary_copy(data))
 
 
 def _keep_open(path: str, files: ExitStack) -> str:
@@ -159,20 +212,6 @@ def _keep_open(path: str, files: ExitStack) -> str:
     descriptor = os.open(path, os.O_RDONLY)
     files.callback(os.close, descriptor)
     return f"/dev/fd/{descriptor}"
-
-
-def _copy_if_locked(data: DataDir, copy: DataDir) -> DataDir:
-    """Return `data`. If a running member has locked it, copy it to `copy` and return that instead.
-
-    The member isn't stopped, because the user hasn't confirmed the restore yet. Copying is safe,
-    because a member without a quorum doesn't change its data."""
-    try:
-        with suppress(FileNotFoundError):
-            read_lock(data.database).close()
-    except FatalError:
-        shutil.copytree(data.member, copy.member, ignore=shutil.ignore_patterns("*.tmp", "authors"))
-        return copy
-    return data
 
 
 def _summarize(path: str, *, needs_digest: bool) -> Contents:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import errno
 import sqlite3
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any, Generic, TypeVar
+
+from kvserver.storage.temporary import temporary_directory
 
 CACHE_KIB = 16 * 1024
 
@@ -51,7 +52,7 @@ def key_table() -> Iterator[KeyTable[Any]]:
     """Yield an empty `KeyTable`. Data that exceeds `CACHE_KIB` goes to a temporary file, or stays
     in memory if no temporary directory is writable. Raises OSError if the file can't be written."""
     try:
-        tempfile.gettempdir()  # raises if no temporary directory is writable
+        temporary_directory()  # raises if no temporary directory is writable
         name = ""  # SQLite creates a temporary file
         store = "DEFAULT"
     except FileNotFoundError:
@@ -63,8 +64,5 @@ def key_table() -> Iterator[KeyTable[Any]]:
             yield KeyTable(connection)
     except sqlite3.OperationalError as error:
         code = errno.ENOSPC if error.sqlite_errorcode == sqlite3.SQLITE_FULL else errno.EIO
-        raise OSError(
-            code,
-            f"a temporary file in TMPDIR can't be written: {error}; "
-            "set TMPDIR to a writable directory with free space",
-        ) from None
+        reason = f"a temporary file in {temporary_directory()} can't be written: {error}"
+        raise OSError(code, reason) from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import os
+import shutil
 import signal
 import ssl
 import tempfile
@@ -26,6 +27,7 @@ from kvserver.client import Client
 from kvserver.client.config import ClientConfig
 from kvserver.errors import BackupError
 from kvserver.proto import rpc_pb2
+from kvserver.storage import temporary
 from kvserver.storage.bbolt import restore
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.backup.helpers import write_series
@@ -190,7 +192,7 @@ def test_stalled_snapshot_is_given_up_for_another_member(monkeypatch, request, c
 def url(tmp_path: Path, monkeypatch) -> str:
     monkeypatch.chdir(tmp_path)
     Path("tmp").mkdir()
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
     write_series(open_target("backup"), 1_700_000_000, range(2, 5), snapshots=[2])
     return "backup"
 
@@ -200,7 +202,29 @@ def url(tmp_path: Path, monkeypatch) -> str:
 )
 def test_full_temporary_directory_is_named(url: str, monkeypatch, command: str) -> None:
     monkeypatch.setattr(target, "_unnamed_descriptor", lambda: os.open("/dev/full", os.O_RDWR))
-    assert "/tmp: set TMPDIR" in call(*command.format(url).split()).err
+    assert "/tmp: free up space there, or set TMPDIR" in call(*command.format(url).split()).err
+
+
+@pytest.mark.parametrize(
+    ("command", "free_bytes", "missing"),
+    [
+        ("get k --backup={}", 100, "34 MB"),
+        ("backup verify {}", 100, "162 MB"),
+        ("backup verify {}", 100_000_000, "62 MB"),
+    ],
+)
+def test_missing_room_is_estimated(url: str, monkeypatch, command, free_bytes, missing) -> None:
+    usage = shutil.disk_usage(".")._replace(free=free_bytes)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    assert f"/tmp: free up about {missing} there" in call(*command.format(url).split()).err
+
+
+def test_copies_go_to_var_tmp_if_it_is_writable(monkeypatch, tmp_path: Path) -> None:
+    monkeypatch.delenv("TMPDIR", raising=False)
+    monkeypatch.setattr(temporary, "DEFAULT_DIRECTORY", str(tmp_path / "var-tmp"))
+    assert temporary.temporary_directory() == tempfile.gettempdir()
+    (tmp_path / "var-tmp").mkdir()
+    assert temporary.temporary_directory() == str(tmp_path / "var-tmp")
 
 
 def test_interrupted_restore_leaves_nothing_and_can_be_repeated(url: str, monkeypatch) -> None:

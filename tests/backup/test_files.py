@@ -441,7 +441,7 @@ def test_retention_waits_until_a_damaged_next_snapshot_expires(tmp_path: Path) -
 
 def test_retention_needs_no_temporary_space(tmp_path: Path, monkeypatch) -> None:
     write_series(target := open_target(str(tmp_path)), 1000, range(2, 9), [2, 6])
-    monkeypatch.setattr("tempfile.tempdir", "/dev/full")
+    monkeypatch.setattr("kvserver.backup.target.temporary_directory", lambda: "/dev/full")
     assert apply_retention(target, Retention(seconds=10), 9000)
 
 

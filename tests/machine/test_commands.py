@@ -101,7 +101,7 @@ def test_successor_of_a_running_first_machine_continues_a_later_backup(systems, 
     assert list(m2.root.glob("etc/keydeck.until-*/machine.json"))
     assert not m1.started & {BACKUP, CONSOLE} and not m2.has_exited(BACKUP)
     m1.refuses("init", "no longer a member")
-    assert "Remove" not in m1.keydeck("leave")
+    assert "Remove" not in m1.keydeck("leave --yes")
     wait_for_backup(tmp_path / "backup")
 
 

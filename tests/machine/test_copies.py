@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import re
+import shutil
 import signal
 from dataclasses import replace
 
@@ -14,8 +16,10 @@ from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.client import CallFailed, Client
 from kvserver.machine.backups import chosen_backup
 from kvserver.machine.discovery import root_config, running_members
+from kvserver.machine.join import invite, join_steps
 from kvserver.machine.services import BACKUP, MEMBER, start
 from kvserver.machine.state import SETTINGS_KEY, encrypt
+from kvserver.storage.temporary import NoRoom
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.kvctl.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
@@ -180,7 +184,7 @@ def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypa
     m2.keydeck("join", m1.invitation())
     put(m1, "kept")
     leaked = m1.machine.state.authorities
-    assert f"run `keydeck init` on {m2.address}" in m1.keydeck_with_kills("leave")
+    assert f"run `keydeck init` on {m2.address}" in m1.keydeck_with_kills("leave --yes")
     assert members(m2) == ["m2"] and not m1.started and not list(m1.machine.etc.iterdir())
     assert "password for admin" in m2.keydeck("init")
     m2.refuses("leave", "This is the last member")
@@ -201,3 +205,81 @@ def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypa
     with Client(config) as client, pytest.raises(CallFailed):
         client.get("key")
     assert new.peer.key != leaked.peer.key
+
+
+def test_leave_on_a_copy_of_a_machine_keeps_the_original(systems) -> None:
+    m1, m2, copy, _ = systems
+    m1.keydeck(f"init {m1.address}")
+    m2.keydeck("join", m1.invitation())
+    m1.refuses("leave", "the console's key")
+    m2.refuses("leave", f"retires the member m2 ({m2.address})")
+    shutil.copytree(m2.root, copy.root, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.tmp"))
+    assert "It stays in the cluster" in copy.keydeck("leave --yes")
+    assert members(m1) == ["m1", "m2"] and not copy.machine.find_state()
+
+
+def test_replaced_leader_does_not_send_its_data(systems) -> None:
+    m1, m2, m3, _ = systems
+    m1.keydeck(f"init {m1.address}")
+    m2.keydeck("join", m1.invitation())
+    for step in join_steps(m3.machine, invite(m1.machine), replaces="m1"):
+        if "copy the data" in step.text:
+            break
+        step.run()
+    with m2.client() as client:
+        status = client.status()
+    assert status.leader == status.header.member_id
+
+
+def test_undone_restore_names_the_writes_that_only_the_backup_has(m1, tmp_path) -> None:
+    m1.keydeck(f"init {m1.address} --backup {tmp_path}/backup")
+    early = put(m1, "early")
+    with m1.client() as client, open(tmp_path / "early.db", "wb") as file:
+        client.snapshot(file)
+    late = put(m1, "late")
+    wait_for_backup(tmp_path / "backup")
+    m1.stop(MEMBER)
+    m1.keydeck(f"restore --rev {early} --yes")
+    m1.stop(MEMBER)
+    m1.stop(BACKUP)
+    undo = f"restore {tmp_path}/early.db --dry-run"
+    later_writes = f"has later writes, up to revision {late}."
+    assert re.search(f"The backup .* {later_writes}", m1.keydeck(undo))
+    hidden = (tmp_path / "backup").rename(tmp_path / "unmounted")
+    assert f"an earlier restore has replaced {later_writes}" in m1.keydeck(undo)
+    hidden.rename(tmp_path / "backup")
+    m1.keydeck(f"restore --rev {late} --yes")
+    assert value(m1) == "late"
+
+
+def test_unreadable_old_data_is_reported_with_its_reason(systems, tmp_path, monkeypatch) -> None:
+    m1, m2, *_ = systems
+    for system in (m1, m2):
+        system.keydeck(f"init {system.address}")
+    with m1.client() as client, open(tmp_path / "old.db", "wb") as file:
+        client.snapshot(file)
+    put(m1, "later")
+    m1.stop(MEMBER)
+    restore = f"restore {tmp_path}/old.db --dry-run"
+
+    def check(reason: str, *, is_damage: bool) -> None:
+        output = m1.keydeck(restore)
+        assert re.search(f"may have later writes, but can't be read: .*{reason}", output)
+        assert "No later write" not in output
+        code, output = m1.attempt("join", m2.invitation())
+        assert code and reason in output and ("--discard-writes" in output) == is_damage
+
+    for reason, error in {
+        "out of memory": MemoryError(),
+        "denied": PermissionError(errno.EACCES, "Permission denied"),
+        "too little space": NoRoom("/data", 1),
+    }.items():
+
+        def fail(*_: object, error: Exception = error) -> None:
+            raise error
+
+        with monkeypatch.context() as patch:
+            patch.setattr("kvserver.machine.restore_sources.temporary_copy", fail)
+            check(reason, is_damage=False)
+    (m1.machine.data / "member/snap/db").write_bytes(b"garbage")
+    check("damaged", is_damage=True)

@@ -380,7 +380,7 @@ class Year:
 
     def retire_console_machine(self) -> None:
         m1, m6 = self.m[1], self.m[6]
-        assert "run `keydeck init` on 10.0.0.1" in self.type(m6, "keydeck leave")
+        assert "run `keydeck init` on 10.0.0.1" in self.type(m6, "keydeck leave", answer="y\n")
         assert not m6.succeeds("systemctl list-units --state=active | grep keydeck")
         assert not m6.succeeds("grep -r 'PRIVATE KEY' /etc/keydeck /var/lib/keydeck")
         wait(lambda: "backup-overdue" in m1.attempt("kvctl doctor -w json").stdout, "a finding")

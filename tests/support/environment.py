@@ -20,6 +20,7 @@ KEPT = re.compile(
     "|CC|PIP_.*|UV_.*|GO(PROXY|SUMDB|PATH|CACHE|MODCACHE)|SSL_CERT_(FILE|DIR)"
     # options of the tests: docs/explanations/testing.md
     "|KEYDECK_(PROGRAMS|WHEEL|COMMAND|COMPAT_SUBJECT|CHAOS_KEEP|SHOTS|.*DIFFERENTIAL_OPERATIONS)"
+    "|KEYDECK_TEST_QUOTA_MIB"
 )
 """All other variables are removed, such as http_proxy, ETCDCTL_ENDPOINTS, KEYDECK_DATABASE_URL and
 AWS_ACCESS_KEY_ID."""

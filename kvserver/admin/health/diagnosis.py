@@ -546,7 +546,8 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             "Data corrupt",
             "CORRUPT alarm: the members' data differs, and writes are rejected.",
             "Compare the hashes to find the member that differs from the others; the alarm "
-            "may name an intact member. Replace the member that differs, then disarm the alarm.",
+            "may name an intact member. Replace the member that differs, compare again, and then "
+            "disarm the alarm.",
             "kvctl endpoint hashkv --cluster",
         )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:

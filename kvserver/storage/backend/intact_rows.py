@@ -2,6 +2,7 @@
 
 A row is intact if its checksum is valid. `read_intact_rows` recovers as many rows as possible into
 memory, for `kvutl salvage`. `scan_table` streams one table, for a member that repairs itself.
+`UndamagedRows` streams a file that has no damage.
 
 The records of the key table are numbered in the order in which they were written (checksums.py), so
 a gap can reveal a loss. `Totals.removed` is the highest number that a compaction has removed. It
@@ -22,16 +23,16 @@ from typing import Final
 
 from kvserver.errors import DamagedDatabase
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.check import open_pages, read_catalog
+from kvserver.storage.backend.check import check_pages, open_pages, read_catalog
 from kvserver.storage.backend.checksums import (
     CHECKSUMS,
     TRAILER_BYTES,
     Tally,
     Totals,
+    checked_table,
     number_of,
 )
-from kvserver.storage.backend.file_lock import read_lock
-from kvserver.storage.backend.pages import Pages, Tree, read_meta
+from kvserver.storage.backend.pages import Meta, Pages, Tree, newest_meta, read_meta
 from kvserver.storage.backend.tables import KEY, TABLES
 
 ANYWHERE: Final[Pair] = (b"", b"")
@@ -39,11 +40,35 @@ ANYWHERE: Final[Pair] = (b"", b"")
 already yielded may be incomplete."""
 
 
+class UndamagedRows:
+    """The rows of an open database file without damage. They are read when they are needed."""
+
+    def __init__(self, descriptor: int) -> None:
+        """Check the whole file. Raises `DamagedDatabase` if it has damage or no tables."""
+        self._descriptor = descriptor
+        self._meta = newest_meta(descriptor)
+        self._catalog = check_pages(Pages(descriptor, self._meta))
+        if not self._catalog.trees:
+            raise DamagedDatabase("the database has no tables")
+        self.size_bytes = _in_use_bytes(self._meta, self._catalog.trees)
+
+    def items(self, table: str) -> Iterator[Pair]:
+        """Yield a table's rows in ascending order. Raises `DamagedDatabase` if they changed."""
+        leaves = Pages(self._descriptor, self._meta).leaves(self._catalog.trees[table])
+        return chain.from_iterable(checked_table(leaves, table, self._catalog.totals))
+
+
+def _in_use_bytes(meta: Meta, trees: dict[str, Tree]) -> int:
+    counts = [tree.branch_pages + tree.leaf_pages + tree.overflow_pages for tree in trees.values()]
+    return min(sum(counts), meta.last_page) * meta.free.page_bytes
+
+
 class IntactRows:
     """The intact rows of all tables, as of one LMDB transaction. They are held in memory."""
 
     def __init__(self, pages: Pages, trees: dict[str, Tree], totals: Totals) -> None:
         self.totals = totals
+        self.size_bytes = _in_use_bytes(pages.meta, trees)
         self.unreadable: list[tuple[str, bytes, bytes]] = []
         """The rows with a wrong checksum, as (table, key, value). Any part of them may be wrong."""
         self._stored: dict[str, dict[bytes, bytes]] = {table: {} for table in TABLES}
@@ -164,20 +189,17 @@ def _scan_pages(pages: Pages, table: str) -> Generator[Pair | None, None, bool]:
     return False
 
 
-def read_intact_rows(path: str) -> IntactRows | None:
-    """Read the intact rows of a database file.
+def read_intact_rows(descriptor: int) -> IntactRows | None:
+    """Read the intact rows of an open database file.
 
     LMDB keeps its last two transactions. The older one is read if the totals of the newer one are
-    unreadable. Return None if neither can be read.
-
-    Raises `OSError` if the file can't be opened, and `FatalError` if it is in use."""
-    with read_lock(path) as file:
-        metas = [read_meta(file.fileno(), number) for number in (0, 1)]
-        valid_metas = [meta for meta in metas if meta is not None]
-        for meta in sorted(valid_metas, reverse=True):  # the newer transaction first
-            pages = Pages(file.fileno(), meta, skips_damage=True)
-            with suppress(DamagedDatabase):
-                catalog = read_catalog(pages)
-                if catalog.trees:
-                    return IntactRows(pages, catalog.trees, catalog.totals)
+    unreadable. Return None if neither can be read."""
+    metas = [read_meta(descriptor, number) for number in (0, 1)]
+    valid_metas = [meta for meta in metas if meta is not None]
+    for meta in sorted(valid_metas, reverse=True):  # the newer transaction first
+        pages = Pages(descriptor, meta, skips_damage=True)
+        with suppress(DamagedDatabase):
+            catalog = read_catalog(pages)
+            if catalog.trees:
+                return IntactRows(pages, catalog.trees, catalog.totals)
     return None

@@ -37,6 +37,8 @@ UNWRITTEN_PAGES_MAX: Final = 1 << 24
 """The maximum number of pages that may be missing at the end of a valid file. LMDB doesn't write
 pages that a transaction has allocated and freed again."""
 DEPTH_MAX: Final = 32
+PIECE_BYTES: Final = 4 << 20
+"""A leaf is read in pieces of about this size, because it can have a hundred large values."""
 NO_PAGE: Final = (1 << 64) - 1
 # Flags of pages.
 BRANCH: Final = 1
@@ -138,7 +140,7 @@ class Pages:
         self._tree = meta.main
 
     def leaves(self, tree: Tree) -> Iterator[list[Pair]]:
-        """Yield the rows of a tree, a page at a time."""
+        """Yield the rows of a tree, at most a page at a time."""
         self._tree = tree
         seen_before = self._seen_count
         rows = 0
@@ -196,7 +198,8 @@ class Pages:
         self, number: int, depth: int, low: bytes, high: bytes | None
     ) -> Iterator[list[Pair]]:
         """Yield the leaves of the subtree at page `number`. Their keys must be in [low, high)."""
-        nodes = self._read_nodes(number, BRANCH if depth > 1 else LEAF)
+        large: dict[int, int] = {}
+        nodes = self._read_nodes(number, BRANCH if depth > 1 else LEAF, large)
         keys = [key for key, _ in nodes]
         if self._tree is self.meta.free and sys.byteorder == "little":
             keys = [key[::-1] for key in keys]  # so that integer keys sort as bytes
@@ -208,15 +211,35 @@ class Pages:
         if not is_inside or not all(map(lt, keys, keys[1:])):
             self._report(f"the keys of page {number} are out of order")
         if depth <= 1:
-            yield nodes
+            if large:
+                yield from self._with_large_values(nodes, large)
+            else:
+                yield nodes
             return
         for at, node in enumerate(nodes):
             _, child_page = node
             end = keys[at + 1] if at + 1 < len(keys) else high
             yield from self._walk(int.from_bytes(child_page), depth - 1, keys[at], end)
 
-    def _read_nodes(self, number: int, kind: int) -> list[Pair]:
-        """Return the keys and values of a leaf, or the keys and page numbers of a branch."""
+    def _with_large_values(self, nodes: list[Pair], large: dict[int, int]) -> Iterator[list[Pair]]:
+        """Yield the rows of a leaf in pieces, with the values of its overflow pages."""
+        piece: list[Pair] = []
+        piece_bytes = 0
+        for at, node in enumerate(nodes):
+            if piece_bytes >= PIECE_BYTES:
+                yield piece
+                piece = []
+                piece_bytes = 0
+            key, value = node
+            if at in large:
+                value = self._read_large_value(value, large[at])
+            piece.append((key, value))
+            piece_bytes += len(value)
+        yield piece
+
+    def _read_nodes(self, number: int, kind: int, large: dict[int, int]) -> list[Pair]:
+        """Return the keys and values of a leaf, or the keys and page numbers of a branch. A large
+        value is returned as its page number, and `large` maps its position to its size."""
         size = self._page_bytes
         page = b""
         if number < len(self._is_seen):
@@ -232,12 +255,14 @@ class Pages:
         nodes: list[Pair] = []
         used_bytes = 0
         for offset in offsets:
-            used_bytes += self._add_node(page, offset, kind, nodes)
+            used_bytes += self._add_node(page, offset, kind, nodes, large)
         if len(nodes) != len(offsets) or used_bytes != size - free_end or min(offsets) != free_end:
             self._report(f"page {number} has invalid rows")
         return nodes
 
-    def _add_node(self, page: bytes, offset: int, kind: int, nodes: list[Pair]) -> int:
+    def _add_node(
+        self, page: bytes, offset: int, kind: int, nodes: list[Pair], large: dict[int, int]
+    ) -> int:
         """Add the node at `offset` to `nodes` if it is valid. Return its size in the page."""
         start = offset + NODE_BYTES
         if start > len(page):
@@ -260,7 +285,8 @@ class Pages:
             child_page = flags << 32 | size
             nodes.append((key, child_page.to_bytes(PAGE_NUMBER_BYTES, "big")))
         elif flags == LARGE_VALUE:
-            nodes.append((key, self._read_large_value(page[key_end:end], size)))
+            large[len(nodes)] = size
+            nodes.append((key, page[key_end:end]))
         else:
             is_table = self._tree is self.meta.main and size == TREE.size
             expected_flags = TABLE if is_table else 0

@@ -16,7 +16,14 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
 from itertools import chain
 
@@ -32,6 +39,7 @@ from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, En
 from kvserver.raft.types import Snapshot as RaftSnapshot
 from kvserver.storage.backend.api import FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
+from kvserver.storage.backend.record_size import stored_bytes
 from kvserver.storage.backend.tables import MEMBERS, SMALL_TABLES
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import Bump
@@ -45,6 +53,8 @@ from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
 
 FIRST_TERM = 1
+NEW_LOG_BYTES = 2 * WAL_SEGMENT_BYTES
+"""The size of a new log: its first segment, and the preallocated next segment."""
 OnProgress = Callable[[int, int], object]
 """A callback that gets the number of restored bytes, and the size of the snapshot."""
 
@@ -83,7 +93,7 @@ def random_token() -> str:
 
 def restore(
     fs: FileSystem,
-    snapshot_path: str,
+    source: str | Contents,
     target: DataDir,
     cluster: NewCluster,
     *,
@@ -95,7 +105,8 @@ def restore(
     on_progress: OnProgress = lambda done, total: None,
 ) -> None:
     """Restore a snapshot into the data directory `target`. With `bump`, the restored cluster starts
-    at a higher revision than the snapshot has (see bump.py).
+    at a higher revision than the snapshot has (see bump.py). `source` is the snapshot's path, or
+    the contents of a snapshot that the caller has opened and verified.
 
     Raises `RestoreRefused` if the target is in use, `ImageError` for an invalid snapshot, and
     `OSError` for a disk error. The target is then unchanged."""
@@ -106,7 +117,7 @@ def restore(
         on_error.callback(_remove, fs, staging.member)
         lock = prepare(fs, staging, log)
         try:
-            with open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents:
+            with _opened(source, needs_digest=not skip_hash_check) as contents:
                 snapshot, metadata = _fill_backend(
                     staging, contents, cluster, bump, open_backend, on_progress
                 )
@@ -120,6 +131,23 @@ def restore(
             lock.release()
         fs.rename(staging.member, target.member)
         on_error.pop_all()
+
+
+def _opened(source: str | Contents, *, needs_digest: bool) -> AbstractContextManager[Contents]:
+    if isinstance(source, str):
+        return open_backup(source, needs_digest=needs_digest)
+    return nullcontext(source)
+
+
+def restored_bytes(snapshot_path: str) -> int:
+    """Read a snapshot, and estimate the size of the data directory that `restore` builds from it.
+    Raises the errors of `open_backup`."""
+    size_bytes = NEW_LOG_BYTES
+    with open_backup(snapshot_path, needs_digest=False) as contents:
+        for _, slices in contents.tables():
+            for rows in slices:
+                size_bytes += sum(stored_bytes(len(value)) for _, value in rows)
+    return size_bytes
 
 
 def refuse_used_target(fs: FileSystem, target: DataDir) -> None:

@@ -427,6 +427,9 @@ def run(
         reason = os_reason(error)
         status = EXIT_FAILED
         message = f"open {error.filename}: {reason}" if error.filename else reason
+    except MemoryError:
+        message = "out of memory"
+        status = EXIT_FAILED
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message())
         return 0

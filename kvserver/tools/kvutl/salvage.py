@@ -13,19 +13,23 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 from google.protobuf.message import DecodeError
 
 from kvserver import guides
 from kvserver.app.bootstrap import map_bytes
+from kvserver.errors import DamagedDatabase
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import kv_pb2
 from kvserver.raft.types import EntryType
 from kvserver.storage.backend.api import Backend
-from kvserver.storage.backend.intact_rows import IntactRows, read_intact_rows
+from kvserver.storage.backend.environment import discard
+from kvserver.storage.backend.file_lock import read_lock
+from kvserver.storage.backend.intact_rows import IntactRows, UndamagedRows, read_intact_rows
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
 from kvserver.storage.bbolt.bump import ClockBump
@@ -35,6 +39,7 @@ from kvserver.storage.datadir import LOCK_NAME, DataDir, data_files, holds_etcd_
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
 from kvserver.storage.member_record import read_record
 from kvserver.storage.mvcc.revision import main_of
+from kvserver.storage.temporary import require_room, temporary_directory
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
@@ -45,6 +50,30 @@ from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
 SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
+Rows = UndamagedRows | IntactRows
+
+
+class IntactData(NamedTuple):
+    """A database's intact rows, and the log entries to apply on top of them. `rows` is None if the
+    database is rebuilt from the log alone."""
+
+    rows: Rows | None
+    log: IntactLog
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated size of a database with this data."""
+        log_bytes = sum(len(entry.data) for entry in self.log.entries)
+        return log_bytes + (self.rows.size_bytes if self.rows else 0)
+
+
+class DatabaseCopy(NamedTuple):
+    """A temporary database. `path` works only in this process, and `losses` has a message for each
+    kind of data that it may lack."""
+
+    path: str
+    revision: int
+    losses: list[str]
 
 
 @utl_command(
@@ -82,11 +111,14 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
             f"! A repair has set {len(set_aside)} files aside as *{DAMAGED_SUFFIX}. They aren't "
             f"read, and may hold other data: {guides.command(SET_ASIDE_GUIDE)}"
         )
-    with unwinding_on_signals(), tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
-        path = os.path.join(directory, "db")
-        losses = copy_intact_data(fs, source, path)
+    with unwinding_on_signals(), ExitStack() as files:
+        rows = None
+        if fs.exists(source.database):
+            rows = read_rows(files.enter_context(read_lock(source.database)).fileno())
+        copy = files.enter_context(temporary_copy(intact_data(fs, source, rows)))
+        losses = copy.losses
         bump = ClockBump(SystemClock().wall()) if losses else None
-        restore(fs, path, target, cluster, skip_hash_check=True, bump=bump)
+        restore(fs, copy.path, target, cluster, skip_hash_check=True, bump=bump)
     for loss in losses:
         print(f"✗ {loss}")
     if losses:
@@ -96,15 +128,38 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     print(f"→ Start kvserver with --data-dir {output} --name {name}")
 
 
-def copy_intact_data(fs: FileSystem, source: DataDir, path: str) -> list[str]:
-    """Copy the intact data of a data directory to a new database at `path`. Return messages that
-    describe the lost data. Raises `CommandFailed` if no data is usable, and `FatalError` or
-    `OSError` if the files don't belong together or can't be read."""
-    rows, log = _read_intact_data(fs, source)
-    size = os.path.getsize(source.database) if rows else 0
-    with closing(LmdbBackend(path, map_bytes(size))) as backend:
-        losses = list(_copy_intact_rows(rows, backend)) if rows else []
-        return [*losses, *_replay_log(log, backend)]
+def read_rows(descriptor: int) -> Rows | None:
+    """Return the intact rows of an open database file, or None if it has no readable tables. Only
+    a damaged database is loaded into memory."""
+    try:
+        return UndamagedRows(descriptor)
+    except DamagedDatabase:
+        return read_intact_rows(descriptor)
+
+
+@contextmanager
+def temporary_copy(data: IntactData) -> Iterator[DatabaseCopy]:
+    """Write the rows to a temporary database, and apply the log. The file has no name, so it
+    disappears even if the process is killed. Raises `NoRoom` before the first write if the copy
+    doesn't fit, and `FatalError` or `OSError` if a file can't be read or written."""
+    directory = temporary_directory()
+    require_room(directory, data.size_bytes)
+    descriptor, path = tempfile.mkstemp(prefix="keydeck-copy-", dir=directory)
+    with closing_handle(RealFileSystem(), descriptor):
+        try:
+            backend = LmdbBackend(path, map_bytes(data.size_bytes))
+        finally:
+            discard(path)
+        with closing(backend):
+            if data.rows:
+                _copy_rows(data.rows, backend)
+            replay = Replay(backend)
+            replay.apply(data.log.entries)
+        losses = list(_lost_rows(data.rows)) if isinstance(data.rows, IntactRows) else []
+        losses += _lost_writes(data.log, replay)
+        revision = replay.state.store.revision
+        del replay  # frees the index of the keys
+        yield DatabaseCopy(f"/dev/fd/{descriptor}", revision, losses)
 
 
 def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None:
@@ -121,18 +176,18 @@ def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None
                 raise CommandFailed(f"{source.root!r} is in use by a server: stop it first")
 
 
-def _read_intact_data(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog]:
-    """Return the database's intact rows, and the log entries to apply on top of them. The rows are
-    None if the database is rebuilt from the log alone."""
-    rows = read_intact_rows(source.database) if fs.exists(source.database) else None
+def intact_data(fs: FileSystem, source: DataDir, rows: Rows | None) -> IntactData:
+    """Read the log that belongs to the `rows` of a data directory. Raises `CommandFailed` if no
+    data is usable, `FatalError` if the files don't belong together, and `OSError` if one can't be
+    read."""
     meta = dict(rows.items(META)) if rows else {}
     position = meta.get(CONSISTENT_INDEX)
     applied = int.from_bytes(position or b"")
-    if rows is None or position is None or rows.incomplete_tables():
+    if position is None or (isinstance(rows, IntactRows) and rows.incomplete_tables()):
         log = read_intact_log(fs, source, 0)
         log_covers_database = len(log.entries) >= applied if position else not log.problem
         if log.has_all_writes and (rows is None or log_covers_database):
-            return None, log._replace(commit=max(log.commit, applied))
+            return IntactData(None, log._replace(commit=max(log.commit, applied)))
     if rows is None:
         raise CommandFailed(
             "the database has no readable tables with checksums, and the log doesn't go back to "
@@ -140,12 +195,12 @@ def _read_intact_data(fs: FileSystem, source: DataDir) -> tuple[IntactRows | Non
         )
     if position is None:
         problem = "the database's position in the log is unknown"
-        return rows, IntactLog(entries=[], commit=0, problem=problem, has_all_writes=False)
-    return rows, read_intact_log(fs, source, applied, int.from_bytes(meta.get(TERM, b"")))
+        return IntactData(rows, IntactLog([], commit=0, problem=problem, has_all_writes=False))
+    term = int.from_bytes(meta.get(TERM, b""))
+    return IntactData(rows, read_intact_log(fs, source, applied, term))
 
 
-def _copy_intact_rows(rows: IntactRows, backend: Backend) -> Iterator[str]:
-    """Copy the intact rows, and yield messages that describe the lost data."""
+def _copy_rows(rows: Rows, backend: Backend) -> None:
     flusher = Importer(backend)
     for revision, record in rows.items(KEY):
         backend.append(revision, record)
@@ -154,6 +209,9 @@ def _copy_intact_rows(rows: IntactRows, backend: Backend) -> Iterator[str]:
     for table in SMALL_TABLES:
         for key, value in rows.items(table):
             backend.put(table, key, value)
+
+
+def _lost_rows(rows: IntactRows) -> Iterator[str]:
     for table in rows.incomplete_tables():
         intact = rows.count(table)
         written = rows.totals.tables[table].rows
@@ -181,13 +239,11 @@ def _describe_row(table: str, key: bytes, value: bytes) -> str:
     return f"revision {int.from_bytes(key[:8])} of {name}"
 
 
-def _replay_log(log: IntactLog, backend: Backend) -> Iterator[str]:
-    """Apply the whole log, and yield messages that describe the lost data.
+def _lost_writes(log: IntactLog, replay: Replay) -> Iterator[str]:
+    """Yield a message if writes may have followed the whole log, which `replay` has applied.
 
-    Like a new leader, this keeps the entries that aren't known to be committed. They may have been
-    acknowledged, because a member stores the commit index later than the entries."""
-    replay = Replay(backend)
-    replay.apply(log.entries)
+    Like a new leader, the replay keeps the entries that aren't known to be committed. They may have
+    been acknowledged, because a member stores the commit index later than the entries."""
     voters = {member.id for member in replay.state.membership.members() if not member.is_learner}
     are_voters_committed = all(
         entry.type == EntryType.NORMAL for entry in log.entries if entry.index > log.commit

@@ -1,0 +1,84 @@
+"""Chooses the directory for temporary copies of a database, and checks that there is room.
+
+The directory is TMPDIR, or by default /var/tmp, because /tmp is often in memory. `keydeck restore`
+and its related commands use the data disk instead."""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+
+from kvserver.errors import BackupError
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
+
+DEFAULT_DIRECTORY = "/var/tmp"
+
+_chosen_directories: list[str] = []
+"""The directory of the running `temporary_files_in`, if any."""
+
+
+class NoRoom(BackupError):
+    """A directory has too little free space. `missing_bytes` is 0 if the need is unknown."""
+
+    def __init__(self, directory: str, missing_bytes: int = 0) -> None:
+        advice = "free up space there"
+        if missing_bytes:
+            advice = f"free up about {math.ceil(missing_bytes / 1e6):,} MB there"
+        if directory == temporary_directory() and not _chosen_directories:
+            advice += ", or set TMPDIR to a larger directory"
+        super().__init__(f"there is too little space in {directory}: {advice}")
+
+
+def temporary_directory() -> str:
+    """Return the directory for copies of a database. Raises `FileNotFoundError` if no temporary
+    directory is writable."""
+    if _chosen_directories:
+        return _chosen_directories[-1]
+    for directory in (os.environ.get("TMPDIR", ""), DEFAULT_DIRECTORY):
+        if os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK):
+            return os.path.abspath(directory)
+    return tempfile.gettempdir()
+
+
+@contextmanager
+def temporary_files_in(directory: str) -> Iterator[None]:
+    """Make `directory` the `temporary_directory` of all threads during the block."""
+    _chosen_directories.append(directory)
+    set_sqlite_directory(directory)
+    try:
+        yield
+    finally:
+        _chosen_directories.pop()
+        set_sqlite_directory("")
+
+
+def set_sqlite_directory(directory: str) -> None:
+    """Move SQLite's temporary files to `directory`, if it is writable. "" restores the default.
+    Changing TMPDIR would have no effect, because SQLite reads it when it is imported."""
+    quoted = directory.replace("'", "''")
+    with closing(sqlite3.connect(":memory:")) as database, suppress(sqlite3.OperationalError):
+        database.execute(f"PRAGMA temp_store_directory = '{quoted}'")
+
+
+def room_bytes(directory: str) -> int:
+    """Return how much may be written to a directory. A reserve is left for other programs, unless
+    the disk is already almost full."""
+    free_bytes = shutil.disk_usage(directory).free
+    return free_bytes - min(SNAPSHOT_DISK_RESERVE_BYTES, free_bytes // 2)
+
+
+def require_room(directory: str, size_bytes: int) -> None:
+    """Raise `NoRoom` unless `size_bytes` more fit into `directory`."""
+    if size_bytes > room_bytes(directory):
+        raise no_room(directory, size_bytes)
+
+
+def no_room(directory: str, size_bytes: int) -> NoRoom:
+    """Return the error for `size_bytes` that don't fit into `directory`."""
+    missing_bytes = size_bytes + SNAPSHOT_DISK_RESERVE_BYTES - shutil.disk_usage(directory).free
+    return NoRoom(directory, max(missing_bytes, 0))
