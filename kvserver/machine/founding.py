@@ -102,6 +102,8 @@ def _prepare(machine: Machine, cluster: NewCluster, data: Data | None) -> None:
     ):
         machine.new_data.mkdir(exist_ok=True)
         restore(RealFileSystem(), contents, target, cluster, bump=bump, on_progress=update)
+    if data:
+        data.files.close()  # the member needs that room for the backup's first snapshot
 
 
 class _NoData:

@@ -87,6 +87,8 @@ class Data:
     description: str
     warnings: list[str]
     contents: Contents
+    files: ExitStack
+    """Closing this frees the room of a temporary copy, and makes `path` invalid."""
 
     def print_summary(self) -> None:
         print(f"Verified {self.description}.")
@@ -159,14 +161,14 @@ def _read_backup(
     moment = moment_in(catalog, source.at, source.revision, source.timeline)
     path, restored = files.enter_context(snapshot_file(moment, drops_history=True))
     description = f"the state of {time_text(moment.time)} in {moment.target.url}"
-    return Data(path, description, list(restored.notes), _summarize(path, needs_digest=True))
+    return Data(path, description, list(restored.notes), _summarize(path, needs_digest=True), files)
 
 
 def _read_snapshot(machine: Machine, location: str, files: ExitStack) -> Data:
     with machine.as_owner_of(Path(location)):
         refuse_compressed(location)
         path = _keep_open(location, files)
-    return Data(path, f"the snapshot {location}", [], _summarize(path, needs_digest=True))
+    return Data(path, f"the snapshot {location}", [], _summarize(path, needs_digest=True), files)
 
 
 def _read_data_directory(machine: Machine, location: str, files: ExitStack) -> Data:
@@ -188,7 +190,7 @@ def _read_data_directory(machine: Machine, location: str, files: ExitStack) -> D
         copy = _copy(machine, data, files)
     warnings = [f"{loss}." for loss in copy.losses]
     contents = _summarize(copy.path, needs_digest=False)
-    return Data(copy.path, f"the data in {location}", warnings, contents)
+    return Data(copy.path, f"the data in {location}", warnings, contents, files)
 
 
 def _open_database(source: DataDir, files: ExitStack) -> int:
