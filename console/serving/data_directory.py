@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import sqlite3
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,7 +25,6 @@ from django.core.management import CommandError
 
 from console.config import cookie_name, read_or_random
 from console.encryption import create_key, write_secret
-from kvserver.storage.temporary import set_sqlite_directory
 
 
 def create_files(data_dir: Path, console_dir: Path) -> None:
@@ -68,4 +68,8 @@ def _find_place_for_temporary_files(fallback: Path) -> None:
     except FileNotFoundError:
         fallback.mkdir(mode=0o700, exist_ok=True)
         os.environ["TMPDIR"] = str(fallback)
-        set_sqlite_directory(str(fallback))
+        # SQLite read TMPDIR at import, so use a pragma, which applies to the whole process.
+        with contextlib.closing(sqlite3.connect(":memory:")) as database:
+            quoted = str(fallback).replace("'", "''")
+            with contextlib.suppress(sqlite3.OperationalError):  # the console starts without it
+                database.execute(f"PRAGMA temp_store_directory = '{quoted}'")

@@ -49,15 +49,15 @@ def temporary_directory() -> str:
 def temporary_files_in(directory: str) -> Iterator[None]:
     """Make `directory` the `temporary_directory` of all threads during the block."""
     _chosen_directories.append(directory)
-    set_sqlite_directory(directory)
+    _set_sqlite_directory(directory)
     try:
         yield
     finally:
         _chosen_directories.pop()
-        set_sqlite_directory("")
+        _set_sqlite_directory("")
 
 
-def set_sqlite_directory(directory: str) -> None:
+def _set_sqlite_directory(directory: str) -> None:
     """Move SQLite's temporary files to `directory`, if it is writable. "" restores the default.
     Changing TMPDIR would have no effect, because SQLite reads it when it is imported."""
     quoted = directory.replace("'", "''")
