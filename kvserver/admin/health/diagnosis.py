@@ -629,7 +629,8 @@ NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
         "member-unreachable",
         "Can't reach {names}",
         "{names} {be} running, but not reachable from here",
-        "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls.",
+        "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls. "
+        "A member that is starting or catching up says so in its log.",
     ),
 }
 """The findings for members that return no status, by their state or by the cause."""
@@ -685,11 +686,12 @@ def _check_endpoints(observation: Observation) -> Iterator[Finding]:
 
 
 def _check_links(observation: Observation, voters: Sequence[MemberHealth]) -> Iterator[Finding]:
-    """Report running voters that aren't connected. A member that is cut off from the leader already
+    """Report running voters that aren't connected. A member that is cut off from all others already
     has a finding, and during an election, members may just be starting."""
     if not observation.has_quorum and observation.unconfirmed_seconds < ELECTION_SECONDS_MAX:
         return
-    for one, other in cut_links([row.member for row in voters if row.can_acknowledge]):
+    members = [row.member for row in voters if row.member.connected_peers or not row.is_cut_off]
+    for one, other in cut_links(members):
         yield Finding(
             "members-not-connected",
             Severity.WARN,

@@ -297,7 +297,8 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
                 "is still needed",
             )
         )
-    if row.is_leader and is_up and len(health.rows) > 1:
+    # If the others aren't connected, a transfer would leave one of them without a leader.
+    if row.is_leader and is_up and len(health.rows) > 1 and not warning:
         checks.append(
             Check(
                 "is-not-leader",

@@ -14,10 +14,9 @@ from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple
 
-from kvserver.limits import WAL_SEGMENT_BYTES
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
 from kvserver.platform.scheduler import Job, Scheduler
 from kvserver.storage.backend.api import FileBackend
-from kvserver.storage.backend.environment import FULL_DISK_BYTES
 from kvserver.storage.datadir import TEMPORARY_PREFIXES, DataDir
 from kvserver.storage.filesystem import FileSystem
 
@@ -80,7 +79,7 @@ def measure(fs: FileSystem, layout: DataDir, in_use_bytes: int) -> list[DiskSpac
         if fs.volume(layout.wal) == fs.volume(layout.snap):
             return [_data_disk(fs, layout, in_use_bytes + WAL_SEGMENT_BYTES)]
         return [
-            _data_disk(fs, layout, in_use_bytes + FULL_DISK_BYTES),
+            _data_disk(fs, layout, in_use_bytes + SNAPSHOT_DISK_RESERVE_BYTES),
             DiskSpace("wal", fs.free_bytes(layout.wal), WAL_SEGMENT_BYTES),
         ]
     except OSError:

@@ -176,6 +176,8 @@ def _warn_and_remove(client: Client, member_id: int) -> Any:
         health = examine_links(observing_client, LINK_CHECK_SECONDS)
     if warning := removal_warning(health, member_id):
         print(f"Warning: {warning}.", file=sys.stderr)
+        if sys.stdin.isatty():
+            click.confirm("Remove the member anyway?", abort=True, err=True)
     return client.remove_member(member_id)
 
 

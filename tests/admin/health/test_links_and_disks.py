@@ -60,6 +60,12 @@ def test_cut_link_is_named_during_an_outage_but_not_during_an_election() -> None
     assert not diagnose(Observation(members, False, 1.0)).has_finding("members-not-connected")
 
 
+def test_cut_link_to_the_leader_is_named() -> None:
+    m1, m2, m3 = cluster(3, {1, 3})
+    leaderless = replace(m3, status=responding(3, leader_id=0).status)
+    assert summaries(m1, m2, leaderless)[0].startswith("m1 and m3 are running, but")
+
+
 def test_cut_link_of_a_learner_counts_only_for_its_promotion() -> None:
     *voters, last = cluster(3, {2, 3})
     health = health_of([*voters, replace(last, is_learner=True)])
@@ -90,7 +96,8 @@ def test_one_badly_connected_member_of_five_costs_one_failure() -> None:
 def test_removal_warns_only_about_the_member_that_connects_the_others() -> None:
     health = health_of(cluster(3, {2, 3}))
     leader, follower, _ = (plan_remove(health, row) for row in health.rows)
-    assert leader.is_ready and "no connection between m2 and m3" in leader.unmet[0].text
+    [warning] = leader.unmet
+    assert leader.is_ready and "no connection between m2 and m3" in warning.text
     assert not follower.unmet
 
 
