@@ -61,7 +61,10 @@ async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> boo
 async def _matches(remote: str, name: str, resolver: Resolver) -> bool:
     with suppress(OSError):
         if name.startswith("*."):
-            leaf = {"subjectAltName": [("DNS", name)]}
-            return any(is_valid_for(leaf, host) for host in await resolver.names_of(remote))
+            # As in etcd, `*` covers any number of labels here. For example, the name of a pod
+            # behind a Service is `pod.service.ns.svc`, and its certificate has `*.ns.svc`.
+            suffix = name[1:].lower().rstrip(".")
+            hosts = await resolver.names_of(remote)
+            return bool(suffix) and any(host.lower().rstrip(".").endswith(suffix) for host in hosts)
         return parse_address(remote) in map(parse_address, await resolver.addresses_of(name))
     return False

@@ -267,6 +267,14 @@ async def test_peer_certificate_must_list_the_peers_ip_or_a_name_that_resolves_t
     assert dns.lookups == ["nowhere", "m.example.com", "m.example.com", "10.0.0.2"]
 
 
+async def test_wildcard_matches_several_labels_in_the_reverse_lookup_of_a_peer() -> None:
+    dns = FakeResolver({}, {"10.0.0.1": ["pod.m0.ns.svc."]})
+    await check_origin(leaf(("DNS", "*.ns.svc")), "10.0.0.1", dns)
+    for name in ("*.s.svc", "*.pod.m0.ns.svc", "*.m0.ns", "*."):
+        with pytest.raises(TlsRefused):
+            await check_origin(leaf(("DNS", name)), "10.0.0.1", dns)
+
+
 @pytest.mark.parametrize("name", ["m", "*.a.org"])
 async def test_peer_certificate_is_accepted_while_another_of_its_names_hangs(name: str) -> None:
     dns = FakeResolver({"m": ["10.0.0.1"]}, {"10.0.0.1": ["w.a.org"]})
@@ -282,8 +290,8 @@ async def test_peer_certificate_is_rejected_if_it_does_not_list_the_source_addre
             "x509: certificate is valid for 10.0.0.9, not 10.0.0.1",
         ),
         (
-            leaf(("DNS", "m.example.com"), ("DNS", "*.org")),
-            'tls: "10.0.0.1" does not match any of DNSNames ["m.example.com" "*.org"]',
+            leaf(("DNS", "m.example.com"), ("DNS", "*.c.org")),
+            'tls: "10.0.0.1" does not match any of DNSNames ["m.example.com" "*.c.org"]',
         ),
     ):
         with pytest.raises(TlsRefused) as refusal:
