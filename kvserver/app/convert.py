@@ -98,12 +98,14 @@ def from_etcd(
     limits: Limits,
     monotonic: Callable[[], float],
     log: Logger = NULL_LOGGER,
+    peer_tls_problem: str = "",
 ) -> None:
     """Convert a data directory of etcd 3.4 to 3.7 to Keydeck's format. The caller must hold its
     `DataDirLock`.
 
     Raises `ImageError` for a damaged database, and `FatalError` if the directory can't be
-    converted, for example because the result would exceed the quota.
+    converted, for example because the result would exceed the quota. A `peer_tls_problem` is such
+    a reason if another member uses TLS.
     """
     log.info("converting the data directory of etcd", data_dir=layout.root)
     began = monotonic()
@@ -121,6 +123,8 @@ def from_etcd(
             with closing(LmdbBackend(new_path, map_bytes(image.size_bytes))) as backend:
                 _import(image, backend, point, limits, progress)
                 _check_quota(backend, point, limits.quota_bytes)
+                if peer_tls_problem and _has_tls_peers(backend, point):
+                    raise FatalError(peer_tls_problem)
         write_format(fs, layout)
     took = monotonic() - began
     log.info("converted the data directory of etcd", revisions=progress.revisions, took=took)
@@ -373,6 +377,16 @@ def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -
             f"the converted database would take {size} bytes of a quota of {quota_bytes}. Raise "
             f"--quota-backend-bytes, for example to {2 * size}, or compact the history first"
         )
+
+
+def _has_tls_peers(backend: LmdbBackend, point: StartingPoint) -> bool:
+    """Whether another member has a peer URL with TLS. The flags can't answer this, because
+    `--initial-cluster` doesn't list the members that joined later."""
+    own_id = decode_metadata(point.contents.metadata).node_id
+    membership = Membership(backend)
+    membership.restore()
+    peers = [member for member in membership.members() if member.id != own_id]
+    return any(url.startswith(("https:", "unixs:")) for peer in peers for url in peer.peer_urls)
 
 
 def _term_at(point: StartingPoint, index: int) -> int:

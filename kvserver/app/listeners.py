@@ -20,6 +20,7 @@ from kvserver.limits import CERTIFICATE_DAYS_MIN
 from kvserver.observability.logs import Logger, timestamp
 from kvserver.platform.clock import Clock
 from kvserver.tls import ClientTls, ServerTls, TlsSettings
+from kvserver.tls.peer_check import peer_tls_problem
 from kvserver.transport import Server as Transport
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.remote import host_and_port
@@ -51,6 +52,10 @@ class Listeners:
         self.peer_client = ClientTls(peer_settings, log.warn, server_name)
         """The TLS settings for connections to other members."""
         self._warn_of_expiry()
+        self.peer_tls_problem = peer_tls_problem(peer_settings)
+        """Why other Keydeck members would reject this member's TLS connections, or ""."""
+        if self.peer_tls_problem:
+            log.warn("unusable peer TLS settings", error=self.peer_tls_problem)
 
     # -- listening
 

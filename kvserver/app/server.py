@@ -117,7 +117,8 @@ class MemberServer:
             reject_diverged(self._fs, self._layout)
         if holds_etcd_database(self._fs, self._layout):
             limits = Limits(config.quota_bytes, config.max_learners, config.drops_v2_keys)
-            from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
+            tls_problem = self._listeners.peer_tls_problem
+            from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log, tls_problem)
         if config.quota_bytes > QUOTA_BYTES_WARN:
             self._log.warn("quota exceeds the recommended maximum", quota_bytes=config.quota_bytes)
         new_cluster = new_cluster_from(config, self._listeners.peer_client)

@@ -95,6 +95,34 @@ def refusal(member: ClusterMember, *flags: str) -> str:
     return process.log()
 
 
+UNVERIFIABLE = ("--peer-auto-tls", "--peer-client-cert-auth")
+
+
+@pytest.mark.parametrize("line", releases("3.4", "3.7"))
+def test_member_that_keydeck_peers_would_reject_converts_only_after_the_fix(
+    line: str, tmp_path: Path
+) -> None:
+    etcd = command(line)
+    with cluster_of(tmp_path, etcd, etcd, flags=UNVERIFIABLE, scheme="https") as cluster:
+        first = cluster[0]
+        first.process.terminate()
+        first.process.initial_cluster = ""  # like the founder of a cluster that has grown
+        last_line = refusal(first, *UNVERIFIABLE).splitlines()[-1]
+        assert "was not converted" in last_line and "Remove --peer-client-cert-auth" in last_line
+        first.process.start()
+        for member in cluster.members:
+            member.process.flags = ("--peer-auto-tls",)
+            change_program(member, KEYDECK_COMMAND)
+        first.put(b"k", b"v")
+
+
+@pytest.mark.integration
+def test_only_member_with_unusable_peer_tls_converts_with_a_warning(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, command("3.7"), flags=UNVERIFIABLE, scheme="https") as cluster:
+        change_program(cluster[0], KEYDECK_COMMAND)
+        assert "unusable peer TLS settings" in cluster[0].process.log(1_000_000)
+
+
 def put_v2(member: ClusterMember, key: str, method: str = "PUT") -> None:
     url = f"http://{member.process.endpoint}/v2/keys/{key}"
     urlopen(Request(url, b"value=v", method=method), timeout=CALL_SECONDS_MAX).close()

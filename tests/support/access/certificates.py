@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,9 @@ import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import NameOID
+
+ONLY_ENCIPHERMENT = x509.KeyUsage(False, False, True, True, False, False, False, False, False)
+"""The key usages keyEncipherment and dataEncipherment. Go accepts them for a client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +60,10 @@ class Authority:
         )
         return Identity(leaf.cert_chain_pems[0].bytes(), leaf.private_key_pem.bytes())
 
-    def issue_client(self, *common_names: str) -> Identity:
-        """Issue a client certificate with any number of common names and no extensions."""
+    def issue_client(
+        self, *common_names: str, extensions: Sequence[x509.ExtensionType] = ()
+    ) -> Identity:
+        """Issue a client certificate with any number of common names, and only `extensions`."""
         model = self.issue("model")
         issued = x509.load_pem_x509_certificate(model.certificate)
         names = [x509.NameAttribute(NameOID.COMMON_NAME, name) for name in common_names]
@@ -68,7 +75,14 @@ class Authority:
             issued.not_valid_before_utc,
             issued.not_valid_after_utc,
         )
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=False)
         return Identity(self._sign(builder).public_bytes(serialization.Encoding.PEM), model.key)
+
+    def issue_with(self, common_name: str, *extensions: x509.ExtensionType) -> Identity:
+        """Issue a certificate for 127.0.0.1 whose only other extensions are `extensions`."""
+        address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+        return self.issue_client(common_name, extensions=(address, *extensions))
 
     def revoke(self, *revoked: Identity) -> x509.CertificateRevocationList:
         """Return a signed certificate revocation list with these certificates."""
