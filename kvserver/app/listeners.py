@@ -187,7 +187,11 @@ class Listeners:
 
     def _client_settings(self) -> TlsSettings:
         config = self._config
-        urls = (*config.listen_client_urls, *config.listen_client_http_urls)
+        urls = (
+            *config.listen_client_urls,
+            *config.listen_client_http_urls,
+            *config.listen_metrics_urls,
+        )
         cert, key, is_self_signed = self._key_pair(
             "client", config.cert_file, config.key_file, urls, is_auto_tls=config.auto_tls
         )

@@ -484,9 +484,22 @@ class Services:
         queue = self._member.runtime.scheduler.gateway
         gateway: Gateway | None = None
         if config.enable_grpc_gateway:
-            gateway = Gateway(methods, access, queue, self._transport_log, config.max_txn_ops)
+            gateway = Gateway(
+                methods,
+                access,
+                queue,
+                self._transport_log,
+                config.max_txn_ops,
+                cert_auth=config.gateway_cert_auth,
+            )
         client_app = ClientApp(
-            HttpAccessControl(access, config.cors, config.host_whitelist),
+            HttpAccessControl(
+                access,
+                config.cors,
+                config.host_whitelist,
+                self._log,
+                gateway_cert_auth=config.gateway_cert_auth,
+            ),
             gateway,
             self.monitoring_app,
         )

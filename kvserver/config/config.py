@@ -89,6 +89,7 @@ class Config(NamedTuple):
     cert_file: str
     key_file: str
     client_cert_auth: bool
+    gateway_cert_auth: bool
     client_cert_file: str
     client_key_file: str
     client_crl_file: str

@@ -229,6 +229,9 @@ _define_flags(
     ("key-file", STRING, "", "Key of the server certificate.", _CLIENT + "key-file"),
     ("client-cert-auth", BOOL, "false", "Require client certificates.",
      _CLIENT + "client-cert-auth"),
+    ("gateway-cert-auth", BOOL, "false",
+     "Let client certificates identify users at the JSON gateway too, and reject web pages. Don't "
+     "set it behind a proxy whose certificate names a user."),
     ("client-cert-file", STRING, "",
      "Client certificate of etcd's gateway. Keydeck checks the file but doesn't need it.",
      _CLIENT + "client-cert-file"),

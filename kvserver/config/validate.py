@@ -161,6 +161,10 @@ def _check_retention(config: Config) -> None:
 
 
 def _check_tls(config: Config) -> None:
+    _reject_if(
+        config.gateway_cert_auth and not config.client_cert_auth,
+        "--gateway-cert-auth needs --client-cert-auth",
+    )
     version_min = config.tls_min_version
     version_max = config.tls_max_version
     for version in filter(None, (version_min, version_max)):

@@ -7,9 +7,10 @@ from collections.abc import Collection, Mapping
 
 from kvserver.errors import Code
 from kvserver.http.gateway import responses
+from kvserver.observability.logs import Logger
 from kvserver.rpc.access import Access
 from kvserver.transport import HttpRequest, HttpResponse
-from kvserver.transport.http_message import text_response
+from kvserver.transport.http_message import BROWSER_HEADERS, BROWSER_REFUSAL, text_response
 
 ANY = "*"
 _CORS_HEADERS = {
@@ -22,7 +23,17 @@ class HttpAccessControl:
     """Checks the origin and host of requests against --cors and --host-whitelist. An empty list
     allows everything."""
 
-    def __init__(self, access: Access, origins: Collection[str], hosts: Collection[str]) -> None:
+    def __init__(
+        self,
+        access: Access,
+        origins: Collection[str],
+        hosts: Collection[str],
+        log: Logger,
+        *,
+        gateway_cert_auth: bool,
+    ) -> None:
+        self._log = log
+        self._gateway_cert_auth = gateway_cert_auth
         self._access = access
         self._origins = None if not origins or ANY in origins else frozenset(origins)
         self._hosts = None if not hosts or ANY in hosts else frozenset(hosts)
@@ -50,11 +61,11 @@ class HttpAccessControl:
         """Return an error response if a JSON gateway request breaks one of these rules, otherwise
         None:
 
-        - While authentication is enabled, a client certificate must not contain a user name.
+        - The client certificate must be allowed (spec/auth.md §6).
         - A request from a web page must have an allowed origin and the content type of JSON."""
-        text = self._access.gateway_refusal(request.remote.common_name)
-        if text is not None:
-            return text_response(400, text)
+        refusal = self._certificate_refusal(request)
+        if refusal is not None:
+            return refusal
         headers = request.headers
         origin = headers.get("origin")
         if origin is None and headers.get("sec-fetch-site", "none") == "none":
@@ -67,6 +78,27 @@ class HttpAccessControl:
             text = "a web page must send content-type application/json"
             return responses.refusal(Code.INVALID_ARGUMENT, text, status=415)
         return None
+
+    def _certificate_refusal(self, request: HttpRequest) -> HttpResponse | None:
+        remote = request.remote
+        if self._gateway_cert_auth:
+            # A browser presents its certificate for any page, so --cors makes no exception.
+            if remote.certificate and any(name in request.headers for name in BROWSER_HEADERS):
+                self._log_refusal(request, BROWSER_REFUSAL)
+                return responses.refusal(Code.PERMISSION_DENIED, BROWSER_REFUSAL)
+        elif text := self._access.gateway_refusal(remote.common_name):
+            self._log_refusal(request, "a certificate with a common name needs --gateway-cert-auth")
+            return text_response(400, text)
+        return None
+
+    def _log_refusal(self, request: HttpRequest, reason: str) -> None:
+        """Log a warning. The port is omitted, so that the logger recognises repetitions."""
+        self._log.warn(
+            "rejected client certificate on JSON gateway",
+            remote_host=request.remote.host,
+            common_name=request.remote.common_name or "",
+            error=reason,
+        )
 
 
 def _hostname(host: str) -> str:

@@ -88,7 +88,7 @@ class Access:
             identity = self._resolve(str(token).removeprefix(BEARER))
             call.remote.has_user = True
             return identity
-        # `grpcgateway-accept` marks a JSON gateway call, for which the certificate is ignored.
+        # `grpcgateway-accept` marks a JSON gateway call whose certificate must be ignored.
         if self._client_cert_auth and "grpcgateway-accept" not in metadata:
             name = call.remote.common_name
             if name:
@@ -250,4 +250,5 @@ class Access:
     def gateway_refusal(self, common_name: str | None) -> str | None:
         """Return the reason to reject a JSON gateway request whose client certificate has this
         common name, or None if the request is allowed."""
-        return GATEWAY_REFUSAL if self.store.is_enabled and common_name else None
+        names_user = self._client_cert_auth and self.store.is_enabled and bool(common_name)
+        return GATEWAY_REFUSAL if names_user else None

@@ -281,7 +281,13 @@ class ProtocolDetector(asyncio.Protocol):
             transport.abort()
             return
         context = self._context
-        heads = HeadFactory(context.methods, context.limits, acceptor.serve_grpc, serve_http)
+        heads = HeadFactory(
+            context.methods,
+            context.limits,
+            acceptor.serve_grpc,
+            serve_http,
+            has_certificate=remote.certificate is not None,
+        )
         connection = Http2Connection(context, transport, remote, heads)
         self._start(transport, connection, self._data[len(frames.PREFACE) :])
 

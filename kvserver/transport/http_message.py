@@ -9,6 +9,12 @@ from urllib.parse import parse_qs
 
 from kvserver.transport.remote import Remote
 
+BROWSER_HEADERS = ("origin", "sec-fetch-site")
+"""A browser adds at least one of these to every POST and WebSocket. Scripts can't remove them."""
+BROWSER_REFUSAL = (
+    "a web page can't use a client certificate; other clients must omit the headers Origin and "
+    "Sec-Fetch-Site"
+)
 TEXT_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 JSON_HEADERS = {"Content-Type": "application/json"}
 BODILESS = frozenset((204, 304))

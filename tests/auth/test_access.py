@@ -59,6 +59,7 @@ def test_gateway_rejects_client_certificates_with_a_user_name() -> None:
     # spec/auth.md §6.4
     access = make_access()
     assert access.gateway_refusal("alice") == GATEWAY_REFUSAL
+    assert make_access(client_cert_auth=False).gateway_refusal("alice") is None
     assert access.gateway_refusal("") is None and access.gateway_refusal(None) is None
 
 

@@ -116,7 +116,6 @@ def test_member_that_keydeck_peers_would_reject_converts_only_after_the_fix(
         first.put(b"k", b"v")
 
 
-@pytest.mark.integration
 def test_only_member_with_unusable_peer_tls_converts_with_a_warning(tmp_path: Path) -> None:
     with cluster_of(tmp_path, command("3.7"), flags=UNVERIFIABLE, scheme="https") as cluster:
         change_program(cluster[0], KEYDECK_COMMAND)

@@ -67,6 +67,7 @@ def checked(*arguments: str, default_host: str = "") -> Config:
             "https://127.0.0.1:1 with HTTPS scheme",
         ),
         (["--auto-compaction-mode=foo"], 'unknown auto-compaction-mode "foo"'),  # case 12 (live)
+        (["--gateway-cert-auth"], "needs --client-cert-auth"),
         (["--auto-compaction-retention-min=-5m"], "must be at least 1s"),
         (["--auto-compaction-retention-min=2h", "--auto-compaction-retention=1"], "not be longer"),
         (

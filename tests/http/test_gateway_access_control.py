@@ -9,6 +9,7 @@ import pytest
 from kvserver.http.access_control import HttpAccessControl
 from kvserver.http.client_app import ClientApp
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
+from kvserver.observability.logs import NULL_LOGGER
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import TEXT_HEADERS
 from kvserver.transport.remote import Remote
@@ -44,7 +45,9 @@ def app(
     refusal: str | None = None,
     gateway: Any = FakeGateway(),
 ) -> ClientApp:
-    return ClientApp(HttpAccessControl(FakeAccess(refusal), cors, hosts), gateway, plain)  # type: ignore[arg-type]
+    access: Any = FakeAccess(refusal)
+    control = HttpAccessControl(access, cors, hosts, NULL_LOGGER, gateway_cert_auth=False)
+    return ClientApp(control, gateway, plain)
 
 
 async def ask(

@@ -11,9 +11,9 @@ Differences from etcd:
 
 - A web page gets HTTP 403 if `--cors` doesn't allow its origin. etcd executes the request.
 - A web page gets HTTP 415 unless it sends `content-type: application/json`. Browsers send that type
-  to other hosts only after an OPTIONS request, and then without client certificates.
+  to other hosts only after an OPTIONS request.
 - Invalid JSON in the first request of a stream gets HTTP 400, like any other invalid JSON.
-- A client certificate never identifies the user of a gateway call. To ensure that, every call is
-  marked with the metadata field `grpcgateway-accept`.
+- With `--gateway-cert-auth`, a client certificate identifies the user, and a web page whose browser
+  presents one gets HTTP 403. Without the flag, a certificate never identifies the user.
 - HTTP trailers are not supported.
 """

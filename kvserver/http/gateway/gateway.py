@@ -45,7 +45,12 @@ class Gateway:
         queue: WorkQueue,
         log: Log,
         txn_ops_max: int,
+        *,
+        cert_auth: bool,
     ) -> None:
+        """With `cert_auth`, client certificates identify users. `HttpAccessControl` must then keep
+        web pages out."""
+        self._cert_auth = cert_auth
         self._access = access
         self._queue = queue
         self._txn_ops_max = txn_ops_max
@@ -74,7 +79,7 @@ class Gateway:
 
     async def _unary(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
-        call = LocalCall(metadata_of(request), request.remote, binding.method)
+        call = LocalCall(metadata_of(request, self._cert_auth), request.remote, binding.method)
         try:
             if len(request.body) > SMALL_BYTES:
                 await _reserve_memory(call, len(request.body))
@@ -102,7 +107,10 @@ class Gateway:
             first = b""
         rest = requests if binding.is_client_streaming else None
         stream = LocalStream(
-            metadata_of(request), request.remote, _chain(first, rest), binding.method
+            metadata_of(request, self._cert_auth),
+            request.remote,
+            _chain(first, rest),
+            binding.method,
         )
         lines = JsonLines(stream, binding.response, self._queue, self._log)
         stream.start(binding.method.handler(stream), seconds)
@@ -117,7 +125,7 @@ class Gateway:
         first request is invalid, raise an error. If a later request is invalid, just stop, because
         the HTTP response has already begun."""
         remote = request.remote
-        caller = LocalCall(metadata_of(request), remote)
+        caller = LocalCall(metadata_of(request, self._cert_auth), remote)
         splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
         is_first = True
         bytes_in_turn = 0

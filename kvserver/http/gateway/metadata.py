@@ -46,15 +46,17 @@ _UNIT_SECONDS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
 
 
-def metadata_of(request: HttpRequest) -> Mapping[str, str | bytes]:
-    """Convert headers to call metadata. `grpcgateway-accept` is always set, so that access control
-    recognises gateway calls and ignores their client certificate."""
+def metadata_of(request: HttpRequest, uses_certificate: bool = False) -> Mapping[str, str | bytes]:
+    """Convert headers to call metadata. Unless `uses_certificate`, `grpcgateway-accept` is always
+    set, which makes access control ignore the client certificate."""
     metadata: dict[str, str | bytes] = {GATEWAY_PREFIX + "accept": ""}
     for name, value in request.headers.items():
         if name in STANDARD_HEADERS:
             metadata[GATEWAY_PREFIX + name] = value
         elif name.startswith(METADATA_PREFIX):
             metadata[name.removeprefix(METADATA_PREFIX)] = value
+    if uses_certificate:
+        del metadata[GATEWAY_PREFIX + "accept"]
     headers = request.headers
     if "authorization" in headers:
         metadata["authorization"] = headers["authorization"]

@@ -28,7 +28,7 @@ from kvserver.transport.context import ServerContext
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
 from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http1.metered_socket import MeteredSocket
-from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
+from kvserver.transport.http_message import BROWSER_HEADERS, HttpRequest, HttpResponse, close_body
 from kvserver.transport.memory_budget import Usage
 from kvserver.transport.paced_input import PacedInput
 
@@ -48,7 +48,9 @@ BEARER = "Bearer"
 TOKEN_COOKIE = re.compile(r";[ \t]*token=(?P<token>[^;]*)")
 HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
 HANDSHAKE_FIELD_BYTES_MAX = 1024
-HEADERS_FOR_HANDLER = ("host", "origin", "referer", "sec-fetch-site")
+TOKEN_HEADERS = ("authorization", "grpc-metadata-authorization", "grpc-metadata-token")
+"""If these were dropped, a client with a token would act as its certificate's user instead."""
+HEADERS_FOR_HANDLER = ("host", "referer", *BROWSER_HEADERS, *TOKEN_HEADERS)
 """The WebSocket handshake headers that are passed on to the HTTP handler."""
 
 

@@ -15,10 +15,11 @@ import binascii
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal
 
-from kvserver.transport.errors import INTERNAL, RESOURCE_EXHAUSTED, UNIMPLEMENTED
+from kvserver.transport.errors import INTERNAL, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED
 from kvserver.transport.grpc.framing import ENCODINGS
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.http_message import BROWSER_HEADERS, BROWSER_REFUSAL
 from kvserver.transport.limits import TransportLimits
 
 Field = tuple[bytes, bytes]
@@ -34,6 +35,7 @@ _CONNECTION_FIELDS: Final = frozenset(
 )
 _PSEUDO_FIELDS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 _TRANSPORT_FIELDS: Final = frozenset((b"te", b"grpc-encoding", b"grpc-accept-encoding", b":method"))
+_BROWSER_FIELDS: Final = frozenset(name.encode() for name in BROWSER_HEADERS)
 _ACCEPTED: Final = (b"grpc-accept-encoding", b",".join(ENCODINGS))
 
 
@@ -152,7 +154,7 @@ MALFORMED_TIMEOUT: Final = _refused(INTERNAL, "malformed grpc-timeout", status=4
 class HeadFactory:
     """Validates the header lists of one connection and turns them into `RequestHead` objects."""
 
-    __slots__ = ("_limits", "_methods", "_serve_grpc", "_serve_http")
+    __slots__ = ("_has_certificate", "_limits", "_methods", "_serve_grpc", "_serve_http")
 
     def __init__(
         self,
@@ -160,7 +162,9 @@ class HeadFactory:
         limits: TransportLimits,
         serve_grpc: bool = True,
         serve_http: bool = False,
+        has_certificate: bool = False,
     ) -> None:
+        self._has_certificate = has_certificate
         self._methods = methods
         self._limits = limits
         self._serve_grpc = serve_grpc
@@ -205,6 +209,9 @@ class HeadFactory:
             text = content_type[:_ECHOED_BYTES_MAX].decode("latin-1")
             message = f"content-type {text!r} is not gRPC; expected application/grpc"
             return _refused(INTERNAL, message, status=415)
+        # A script can send a gRPC call with `fetch`, and its browser adds the client certificate.
+        if self._has_certificate and any(name in _BROWSER_FIELDS for name, _ in fields):
+            return _refused(PERMISSION_DENIED, BROWSER_REFUSAL, status=403)
         path = pseudo[b":path"].decode("utf-8", "replace")
         method = self._methods.get(path)
         if method is None or not self._serve_grpc:
