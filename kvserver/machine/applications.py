@@ -44,8 +44,8 @@ class Application:
 
     @property
     def common_name(self) -> str:
-        """The user that the certificate names. It is empty for a user with a password, because the
-        JSON gateway rejects a certificate that names a user (spec/auth.md §6)."""
+        """The user that the certificate names. It is empty for a user with a password, because
+        etcd's JSON gateway rejects a certificate that names a user (spec/auth.md §6)."""
         return "" if self.uses_password else self.name
 
     @property

@@ -247,7 +247,7 @@ def _read_invitation(path: str) -> Invitation:
     "--password",
     "uses_password",
     is_flag=True,
-    help="sign in with a password, for clients of the JSON gateway such as Patroni and APISIX",
+    help="sign in with a password, which clients of the JSON gateway need on etcd",
 )
 @DRY_RUN
 def certificate_command(

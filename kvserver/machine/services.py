@@ -76,6 +76,7 @@ def server_variables(etc: Path, name: str, address: str) -> dict[str, str]:
         "ETCD_KEY_FILE": f"{etc}/server/tls.key",
         "ETCD_TRUSTED_CA_FILE": f"{etc}/server/ca.crt",
         "ETCD_CLIENT_CERT_AUTH": "true",
+        "ETCD_GATEWAY_CERT_AUTH": "true",
         "ETCD_PEER_CERT_FILE": f"{etc}/peer/tls.crt",
         "ETCD_PEER_KEY_FILE": f"{etc}/peer/tls.key",
         "ETCD_PEER_TRUSTED_CA_FILE": f"{etc}/peer/ca.crt",

@@ -15,6 +15,7 @@ from kvserver.client import CallFailed, Client, Denied
 from kvserver.machine.addresses import client_urls
 from kvserver.tls.authority import new_authority
 from tests.machine.local_system import KILLED, LocalSystem
+from tests.support.clients.gateway_client import b64
 from tests.support.tiers import require_root
 
 pytestmark = pytest.mark.integration
@@ -184,6 +185,24 @@ def test_directory_or_link_of_another_account_is_refused_unless_it_ran_sudo(memb
             member.refuses(f"{SHOP} -o {output}", "another account can change")
     monkeypatch.setenv("SUDO_UID", "4321")
     member.keydeck(f"{SHOP} -o home/shop")
+
+
+def test_certificate_alone_gives_the_users_access_at_the_json_gateway(member) -> None:
+    member.keydeck(SHOP)
+
+    def put(key: bytes, **headers: str) -> int:
+        return requests.post(
+            f"{client_urls([member.address])}/v3/kv/put",
+            json={"key": b64(key)},
+            headers=headers,
+            verify="shop/ca.crt",
+            cert=("shop/tls.crt", "shop/tls.key"),
+        ).status_code
+
+    assert put(b"/shop/a") == 200
+    assert put(b"/bank/a") == 403
+    assert put(b"/shop/a", Authorization="invalid") == 401
+    assert put(b"/shop/a", Origin="https://page.test") == 403
 
 
 def test_imported_user_keeps_its_password_and_its_roles_are_shown(member) -> None:

@@ -19,15 +19,18 @@ from tests.support.programs.tools import PATRONI_VERSION, kubernetes_programs, n
 pytestmark = pytest.mark.system("first-year")
 
 LOG = "journalctl -u patroni"
+SQL = "psql -h 127.0.0.1 -U postgres -c"
+PRIMARY = "the leader with the lock"
+REPLICA = "a secondary, and following a leader"
 PATRONI_SETTINGS = """
-name: db
-restapi: {listen: "0.0.0.0:8008", connect_address: "db:8008"}
+restapi: {listen: "0.0.0.0:8008", connect_address: "ADDRESS:8008"}
 bootstrap: {dcs: {ttl: 30}, initdb: [no-sync]}
 postgresql:
-  listen: 127.0.0.1:5432
-  connect_address: db:5432
+  listen: 0.0.0.0:5432
+  connect_address: ADDRESS:5432
   data_dir: /var/lib/postgresql/data
   bin_dir: /usr/lib/postgresql/15/bin
+  pg_hba: [local all all trust, host all all all trust, host replication all all trust]
   authentication: {superuser: {username: postgres}, replication: {username: replicator}}
 """
 
@@ -66,39 +69,57 @@ def test_api_server_becomes_ready_and_compacts(site: Site) -> None:
     node.destroy()
 
 
-def test_patroni_keeps_its_primary_while_a_member_is_replaced(site: Site) -> None:
-    m1 = site.machines[1]
-    # A token expires on the members that a client doesn't use, normally after five minutes.
-    for number in (1, 2, 3):
-        site.machines[number].run(
-            "echo ETCD_AUTH_TOKEN_TTL=25 >> /etc/keydeck/server.env; systemctl restart keydeck"
-        )
-    nodes = {"debian": site.new_machine(8), "newest": site.new_machine(9)}
-    shutil.copytree(newest_patroni(), nodes["newest"].root / "opt/patroni")
+def test_patroni_keeps_its_primary_while_members_fail_and_users_change(site: Site) -> None:
+    debian, replica, newest = map(site.new_machine, (4, 5, 6))
+    shutil.copytree(newest_patroni(), newest.root / "opt/patroni")
+    roles = {debian: PRIMARY, replica: REPLICA, newest: PRIMARY}
     on_member, on_node, settings = recipe("Patroni")
-    m1.run(f"{on_member}scp -r patroni 10.0.0.8:\nscp -r patroni 10.0.0.9:")
-    settings = settings.replace("PASSWORD", m1.run("cat patroni/password"))
-    for scope, node in nodes.items():
+    site.machines[1].run(on_member)
+    for node, role in roles.items():
+        address = f"10.0.0.{node.name.removeprefix('m')}"
+        scope = "newest" if node is newest else "debian"
+        own = f"scope: {scope}\nname: {node.name}{PATRONI_SETTINGS.replace('ADDRESS', address)}"
+        site.machines[1].run(f"scp -r patroni {address}:")
         node.run(on_node)
-        node.run("cat > /etc/patroni/config.yml", f"scope: {scope}{PATRONI_SETTINGS}{settings}")
+        node.run("cat > /etc/patroni/config.yml", own + settings)
         node.run("systemctl set-environment PYTHONPATH=/opt/patroni; systemctl start patroni")
-    for node in nodes.values():
-        wait_for(node, LOG, "the leader with the lock")
-    assert PATRONI_VERSION in nodes["newest"].run("curl -s localhost:8008")
-    before = leader_keys(m1)
+        wait_for(node, LOG, role)
+    assert PATRONI_VERSION in newest.run("curl -s localhost:8008")
+    before = leader_keys(site.machines[1])
 
-    for node in nodes.values():  # each Patroni loses the member that it uses
-        number = int(re.findall(r"Selected new etcd server \S+(\d):2379", node.run(LOG))[-1])
-        survivor = site.machines[number % 3 + 1]
-        site.machines[number].destroy()
-        site.new_machine(number)
-        survivor.run(f"keydeck invite | ssh 10.0.0.{number} keydeck join --replace m{number}")
-        wait_for(node, f"{LOG} --since @{time.time():.0f}", "the leader with the lock")
-        node.run("psql -h 127.0.0.1 -U postgres -c 'create table orders ()'")
-        assert leader_keys(survivor) == before
-    # Debian's version may restart PostgreSQL, as the guide says: it doesn't sign in again when a
-    # member rejects the token of a lease renewal.
-    assert "demot" not in nodes["newest"].run(LOG).lower()
+    def check_primaries(event: str) -> None:
+        since = f"--since @{time.time():.6f}"
+        for node, role in roles.items():
+            wait_for(node, f"{LOG} {since}", role)
+            assert "demot" not in node.attempt(LOG).stdout.lower(), node.run(LOG)
+        debian.run(f"{SQL} 'create table {event} ()'")
+        wait_for(replica, f"{SQL} 'table {event}'", "(0 rows)")
+
+    frozen = member_in_use(debian)
+    site.machines[frozen].run("systemctl kill --signal=STOP keydeck")
+    wait_until(lambda: member_in_use(debian) != frozen, 240, "Patroni uses another member", 1)
+    check_primaries("frozen_member")
+    site.machines[frozen].run("systemctl kill --signal=CONT keydeck")
+
+    for number in (1, 2, 3):
+        site.machines[number].run("systemctl restart keydeck")
+    check_primaries("rolling_restart")
+
+    site.machines[1].run("keydeck certificate shop --prefix /shop/")
+    check_primaries("new_user")
+
+    lost = member_in_use(newest)
+    survivor = site.machines[lost % 3 + 1]
+    site.machines[lost].destroy()
+    site.new_machine(lost)
+    survivor.run(f"keydeck invite | ssh 10.0.0.{lost} keydeck join --replace m{lost}")
+    check_primaries("replaced_member")
+    assert leader_keys(survivor) == before
+
+
+def member_in_use(node: Container) -> int:
+    """Return the number of the member to which the Patroni on `node` sends its requests."""
+    return int(re.findall(r"Selected new etcd server \S+(\d):2379", node.attempt(LOG).stdout)[-1])
 
 
 def leader_keys(member: Container) -> list[object]:
