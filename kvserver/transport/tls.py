@@ -16,6 +16,8 @@ from typing import Any, Protocol
 from kvserver.transport.paced_input import PacedInput
 from kvserver.transport.turns import Turns
 
+NO_RX_CERTIFICATE_COMPRESSION = 1 << 33 if ssl.OPENSSL_VERSION_INFO >= (3, 2) else 0
+"""OpenSSL's option SSL_OP_NO_RX_CERTIFICATE_COMPRESSION, for which Python has no name."""
 RECORD_BYTES = 16 * 1024
 HANDSHAKE_BYTES_MAX = 32 * 1024
 """How much a client may send in a handshake. That is enough for about twenty certificates."""
@@ -260,7 +262,8 @@ def _with_separate_session_cache(context: ssl.SSLContext) -> ssl.SSLContext:
     separate_context.maximum_version = context.maximum_version
     separate_context.verify_mode = context.verify_mode
     separate_context.verify_flags = context.verify_flags
-    separate_context.options = context.options
+    # A compressed certificate would evade the limit on the size of a handshake.
+    separate_context.options = context.options | NO_RX_CERTIFICATE_COMPRESSION
     separate_context.num_tickets = context.num_tickets
     return separate_context
 
