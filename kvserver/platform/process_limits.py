@@ -8,6 +8,8 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,10 +18,10 @@ from kvserver.platform import system
 
 RESERVED_DESCRIPTORS = 150
 
-CGROUPS = "/sys/fs/cgroup"
-CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
-"""The cgroup files (v2 and v1) that hold a container's CPU quota and its period."""
-MEMORY_LIMITS = ("memory.max", "memory/memory.limit_in_bytes")
+CPU_LIMITS = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+"""The cgroup files (v2 and v1) that hold a CPU quota and its period."""
+MEMORY_LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")
+ROOT = Path("/")
 
 
 def raise_open_files_limit() -> int:
@@ -57,12 +59,13 @@ def connections_max(limit: int) -> ConnectionsMax:
     return ConnectionsMax(clients, peers, metrics, forwarded)
 
 
-def available_cores() -> int:
-    """Number of processors that this process may use, within the limit of its container."""
+def available_cores(root: Path = ROOT) -> int:
+    """Number of processors that this process may use, within the limit of its container or
+    service."""
     cores = system.processor_count()
-    for names in CPU_LIMITS:
+    for cgroup, names in product(_cgroups(root, "cpu"), CPU_LIMITS):
         try:
-            text = " ".join(Path(CGROUPS, name).read_text() for name in names)
+            text = " ".join((cgroup / name).read_text() for name in names)
             quota, period = map(int, text.split())
         except (OSError, ValueError):
             # The files belong to the other cgroup version, or the quota is "max" (no limit).
@@ -72,11 +75,30 @@ def available_cores() -> int:
     return cores
 
 
-def available_memory_bytes() -> int:
-    """The memory that this process may use, within the limit of its container."""
+def available_memory_bytes(root: Path = ROOT) -> int:
+    """The memory that this process may use, within the limit of its container or service."""
     size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    for name in MEMORY_LIMITS:
+    for cgroup, name in product(_cgroups(root, "memory"), MEMORY_LIMITS):
         # Skip the file if it belongs to the other cgroup version, or says "max" (no limit).
         with contextlib.suppress(OSError, ValueError):
-            size = min(size, int(Path(CGROUPS, name).read_text()))
+            size = min(size, int((cgroup / name).read_text()))
     return size
+
+
+def _cgroups(root: Path, controller: str) -> Iterator[Path]:
+    """Yield the directories of this process's cgroup and its parents, whose limits all apply. In a
+    container, only the top one may exist."""
+    top = root / "sys/fs/cgroup"
+    yield from (top, top / controller)
+    try:
+        lines = os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, path = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        directory = top / controller if controllers else top  # v2 lists no controllers
+        for name in filter(None, path.split("/")):
+            directory /= name
+            yield directory
