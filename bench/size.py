@@ -28,9 +28,9 @@ from bench.ratios import Rounds, in_turn, table
 from kvserver.client import CallFailed, Client, ClientError
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.process import form_cluster
+from tests.support.grpc_stubs import KVStub
 from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, wait_until
 from tests.support.programs.etcd_binaries import source_tool
-from tests.support.stubs.rpc_pb2_grpc import KVStub
 
 
 class Data(NamedTuple):

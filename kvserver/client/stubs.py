@@ -80,14 +80,14 @@ class Stubs:
         self.calls = 0  # the number of calls in progress
         self.has_failed = False  # whether the last call failed because of this member
         self.is_for_reads = False  # whether this channel was opened for reads and watches
-        self.kv = self._service(rpc_pb2, "KV")
-        self.watch = self._service(rpc_pb2, "Watch")
-        self.lease = self._service(rpc_pb2, "Lease")
-        self.cluster = self._service(rpc_pb2, "Cluster")
-        self.maintenance = self._service(rpc_pb2, "Maintenance")
-        self.auth = self._service(rpc_pb2, "Auth")
-        self.changes = self._service(changes_pb2, "Changes")
-        self.clients = self._service(clients_pb2, "Clients")
+        self.kv = service_stub(self.channel, rpc_pb2, "KV")
+        self.watch = service_stub(self.channel, rpc_pb2, "Watch")
+        self.lease = service_stub(self.channel, rpc_pb2, "Lease")
+        self.cluster = service_stub(self.channel, rpc_pb2, "Cluster")
+        self.maintenance = service_stub(self.channel, rpc_pb2, "Maintenance")
+        self.auth = service_stub(self.channel, rpc_pb2, "Auth")
+        self.changes = service_stub(self.channel, changes_pb2, "Changes")
+        self.clients = service_stub(self.channel, clients_pb2, "Clients")
         lease_methods = rpc_pb2.DESCRIPTOR.services_by_name["Lease"].methods_by_name
         self.keep_alive_once = _method(self.channel, lease_methods["LeaseKeepAlive"], is_unary=True)
 
@@ -108,12 +108,12 @@ class Stubs:
             self.channel.close()
             return None
 
-    def _service(self, module: Any, name: str) -> Any:
-        """Build the stub of a service, because generated stubs reject older releases of gRPC."""
-        service = module.DESCRIPTOR.services_by_name[name]
-        return SimpleNamespace(
-            **{method.name: _method(self.channel, method) for method in service.methods}
-        )
+
+def service_stub(channel: Any, module: Any, name: str) -> Any:
+    """Build the stub of the service `name` in a generated `module`, such as `rpc_pb2`. Generated
+    stubs aren't used, because they reject older releases of gRPC."""
+    service = module.DESCRIPTOR.services_by_name[name]
+    return SimpleNamespace(**{method.name: _method(channel, method) for method in service.methods})
 
 
 def renewal(stubs: Stubs) -> Any:

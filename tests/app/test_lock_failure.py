@@ -12,8 +12,8 @@ from kvserver import errors
 from kvserver.proto import rpc_pb2
 from kvserver.proto.lock_pb2 import LockRequest
 from kvserver.rpc.concurrency.local_client import LocalClient
+from tests.support.grpc_stubs import LockStub
 from tests.support.members.in_process import running
-from tests.support.stubs.lock_pb2_grpc import LockStub
 
 
 async def test_lock_is_released_if_the_read_after_waiting_for_it_fails(

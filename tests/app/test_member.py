@@ -12,8 +12,8 @@ from kvserver.observability.metrics import Registry
 from kvserver.proto import rpc_pb2
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.storage.datadir import DataDirLocked
+from tests.support import grpc_stubs
 from tests.support.members.in_process import Member, running
-from tests.support.stubs import rpc_pb2_grpc
 
 
 async def refused(call: grpc.aio.UnaryUnaryCall) -> tuple[grpc.StatusCode, str]:
@@ -278,7 +278,7 @@ async def test_member_checks_the_storage_quota_before_the_credentials_of_a_reque
 ) -> None:
     # spec/kv.md §4, spec/lease.md G1
     async with running(tmp_path, quota_backend_bytes=1000, bcrypt_cost=4) as member:
-        auth = rpc_pb2_grpc.AuthStub(member.channel)
+        auth = grpc_stubs.AuthStub(member.channel)
         await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="r"))
         await auth.RoleAdd(rpc_pb2.AuthRoleAddRequest(name="root"))
         await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))

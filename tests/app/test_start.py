@@ -15,9 +15,9 @@ from kvserver.errors import DamagedLog, FatalError
 from kvserver.observability.logs import Level, Logger
 from kvserver.platform.url_resolution import local_host, resolved_url
 from kvserver.proto import health_pb2, rpc_pb2
+from tests.support import grpc_stubs
 from tests.support.access.certificates import Authority
 from tests.support.members.in_process import Lines, Member, config, running
-from tests.support.stubs import health_pb2_grpc, rpc_pb2_grpc
 
 LIFECYCLE_MESSAGES = (
     "starting an etcd server",
@@ -96,7 +96,7 @@ async def test_member_with_authentication_warns_if_both_ports_trust_one_authorit
         async with running(tmp_path / "data", **flags) as member:
             assert any("trust the same CA" in line["msg"] for line in member.log.lines) == has_auth
             if not has_auth:
-                auth = rpc_pb2_grpc.AuthStub(member.channel)
+                auth = grpc_stubs.AuthStub(member.channel)
                 user = rpc_pb2.AuthUserAddRequest(name="root", options={"no_password": True})
                 await auth.UserAdd(user)
                 await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
@@ -161,7 +161,7 @@ async def test_health_service_can_report_not_serving_during_a_defragmentation(
     # The feature gate StopGRPCServiceOnDefrag (spec/observability.md §5).
     gates = {"StopGRPCServiceOnDefrag": is_enabled}
     async with running(tmp_path, feature_gates=gates) as member:
-        watch = health_pb2_grpc.HealthStub(member.channel).Watch(health_pb2.HealthCheckRequest())
+        watch = grpc_stubs.HealthStub(member.channel).Watch(health_pb2.HealthCheckRequest())
         serving, not_serving = health_pb2.HealthCheckResponse.SERVING, 2
         assert (await watch.read()).status == serving
         next_status = asyncio.ensure_future(watch.read())

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from operator import methodcaller
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,7 +34,6 @@ from kvserver.tools.kvutl.main import run as kvutl
 from tests.backup.helpers import write_series
 from tests.support.access.certificates import Authority
 from tests.support.programs.s3 import WRITER
-from tests.support.stubs import rpc_pb2_grpc
 from tests.tools.cli.calling import call
 
 
@@ -161,7 +161,7 @@ def test_stalled_snapshot_is_given_up_for_another_member(monkeypatch, request, c
     def stall(*_: object) -> None:
         now[0] += 1
 
-    class Stalling(rpc_pb2_grpc.MaintenanceServicer):
+    class Stalling:
         def Status(self, *_):
             return rpc_pb2.StatusResponse()
 
@@ -174,7 +174,13 @@ def test_stalled_snapshot_is_given_up_for_another_member(monkeypatch, request, c
             ended.wait()
 
     server = grpc.server(ThreadPoolExecutor())
-    rpc_pb2_grpc.add_MaintenanceServicer_to_server(Stalling(), server)
+    encode = methodcaller("SerializeToString")
+    methods = {
+        "Status": grpc.unary_unary_rpc_method_handler(Stalling().Status, None, encode),
+        "Snapshot": grpc.unary_stream_rpc_method_handler(Stalling().Snapshot, None, encode),
+    }
+    handler = grpc.method_handlers_generic_handler("etcdserverpb.Maintenance", methods)
+    server.add_generic_rpc_handlers([handler])
     addresses = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for _ in range(2)]
     server.start()
     request.addfinalizer(lambda: server.stop(None))

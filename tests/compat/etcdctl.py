@@ -21,9 +21,9 @@ from click.testing import CliRunner
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvctl.main import run_kvctl
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import PROGRAMS, ServerProcess, wait_for_output
 from tests.support.programs.advice import without_advice
-from tests.support.stubs import rpc_pb2_grpc as services
 
 COMMAND_SECONDS_MAX = 120
 """Timeout that only a hanging test reaches."""

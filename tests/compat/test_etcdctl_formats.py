@@ -15,8 +15,8 @@ from google.protobuf.message import Message
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.compat.etcdctl import KVCTL, Answer, Ctl, Kvctl, Twins
+from tests.support import grpc_stubs
 from tests.support.members.servers import wait_for_output
-from tests.support.stubs import rpc_pb2_grpc
 
 pytestmark = [
     pytest.mark.parametrize("twins", ["3.7", KVCTL], indirect=True, scope="module"),
@@ -147,7 +147,7 @@ def add_learner(twins: Twins, form: str) -> None:
 
 def members(ctl: Ctl) -> list[rpc.Member]:
     with grpc.insecure_channel(ctl.server.endpoint) as channel:
-        stub = rpc_pb2_grpc.ClusterStub(channel)
+        stub = grpc_stubs.ClusterStub(channel)
         return list(stub.MemberList(rpc.MemberListRequest(), timeout=60).members)
 
 

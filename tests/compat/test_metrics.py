@@ -13,8 +13,8 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from tests.compat.members import StartMember
+from tests.support import grpc_stubs
 from tests.support.programs.etcd_binaries import EtcdRelease, releases
-from tests.support.stubs import rpc_pb2_grpc
 
 LEFT_OUT = {
     "go_": "the Go runtime",
@@ -102,11 +102,11 @@ def families(port: int) -> dict[str, Shape]:
 def touch(port: int) -> None:
     """Use every feature once, since some metrics only appear after their first use."""
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-        kv, leases = rpc_pb2_grpc.KVStub(channel), rpc_pb2_grpc.LeaseStub(channel)
+        kv, leases = grpc_stubs.KVStub(channel), grpc_stubs.LeaseStub(channel)
         kv.Put(rpc_pb2.PutRequest(key=b"a", value=b"b"))
         kv.Range(rpc_pb2.RangeRequest(key=b"a"))
         leases.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=60))
-        rpc_pb2_grpc.MaintenanceStub(channel).HashKV(rpc_pb2.HashKVRequest())
+        grpc_stubs.MaintenanceStub(channel).HashKV(rpc_pb2.HashKVRequest())
 
 
 @pytest.mark.parametrize("release", releases("3.4", "3.5", "3.7"), indirect=True)

@@ -15,6 +15,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.members import check_writes
+from tests.support import grpc_stubs
 from tests.support.members.clusters import (
     CALL_SECONDS_MAX,
     SECONDS_MAX,
@@ -25,7 +26,6 @@ from tests.support.members.clusters import (
 )
 from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 from tests.support.programs.etcd_binaries import EtcdRelease, etcd_release, releases
-from tests.support.stubs import rpc_pb2_grpc
 
 SHORT_LOG = ("--snapshot-count=50",)
 BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", releases("3.5", "3.7"), indirect=True)
@@ -164,14 +164,14 @@ def test_etcd_sends_its_database_to_a_keydeck_learner(
 def test_promotion_through_a_follower_reaches_an_etcd_leader_with_the_token(mixed: Cluster) -> None:
     mixed.lead(mixed[1])
     channel = mixed[0].stubs()
-    auth = rpc_pb2_grpc.AuthStub(channel)
+    auth = grpc_stubs.AuthStub(channel)
     auth.UserAdd(rpc.AuthUserAddRequest(name="root", password="secret"))
     auth.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
     auth.AuthEnable(rpc.AuthEnableRequest())
     login = auth.Authenticate(rpc.AuthenticateRequest(name="root", password="secret"))
     voter = rpc.MemberPromoteRequest(ID=login.header.member_id)
     with pytest.raises(grpc.RpcError, match="can only promote a learner"):
-        rpc_pb2_grpc.ClusterStub(channel).MemberPromote(voter, metadata=[("token", login.token)])
+        grpc_stubs.ClusterStub(channel).MemberPromote(voter, metadata=[("token", login.token)])
 
 
 class Load(threading.Thread):

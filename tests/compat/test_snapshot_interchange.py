@@ -20,6 +20,7 @@ from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.wal import Wal
 from kvserver.testing.ports import free_port
 from tests.compat.members import StartMember
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import (
     ServerProcess,
     etcd_server,
@@ -39,7 +40,6 @@ from tests.support.storage.snapshots import (
     run_tool,
     save,
 )
-from tests.support.stubs import rpc_pb2_grpc as services
 
 EVERY_FORMAT = pytest.mark.parametrize("release", releases("3.4", "3.5", "3.7"), indirect=True)
 """Runs a test with each release whose backups have different tables."""

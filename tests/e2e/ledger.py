@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import ServerProcess, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
 
 CALL_SECONDS_MAX = 60.0
 WRITERS = 6

@@ -16,8 +16,8 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import ServerProcess, make_subject, running, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = bytes(3) + b"\x04\x00" + bytes(4)

@@ -18,6 +18,8 @@ import pytest
 
 from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
+from tests.support.grpc_stubs import LockStub
 from tests.support.members.clusters import (
     CALM,
     CALM_ELECTION_SECONDS,
@@ -27,8 +29,6 @@ from tests.support.members.clusters import (
     retry_during_elections,
 )
 from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
-from tests.support.stubs.lock_pb2_grpc import LockStub
 
 STRICT = ("--heartbeat-interval=50", "--election-timeout=500", "--bcrypt-cost=4")
 QUICK = (*STRICT, "--strict-reconfig-check=false")

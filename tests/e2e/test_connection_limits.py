@@ -13,10 +13,10 @@ from kvserver.platform.process_limits import RESERVED_DESCRIPTORS, raise_open_fi
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
 from kvserver.transport.http2.frames import PREFACE
+from tests.support import grpc_stubs as services
 from tests.support.access.certificates import Authority
 from tests.support.members.clusters import cluster_of
 from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
 
 SECONDS_MAX = 60
 FILES_MAX = 400

@@ -10,8 +10,8 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.e2e.ledger import SECONDS_MAX, Housekeeping, Ledger, Load, audit
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import ServerProcess
-from tests.support.stubs import rpc_pb2_grpc as services
 
 ROUNDS = 8
 

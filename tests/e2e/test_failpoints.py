@@ -14,10 +14,10 @@ from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
 from tests.e2e.ledger import Housekeeping, Ledger, Load, audit
+from tests.support import grpc_stubs as services
 from tests.support.members.clusters import cluster_of
 from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, make_subject, wait_until
 from tests.support.programs.etcd_binaries import REPOSITORY
-from tests.support.stubs import rpc_pb2_grpc as services
 
 DEATH_SECONDS_MAX = 90
 UNDER_WRITES = (

@@ -11,9 +11,9 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.e2e.ledger import MakeMember
+from tests.support import grpc_stubs as services
 from tests.support.chaos.disks import mount_tmpfs, unmount
 from tests.support.programs.tools import system_program
-from tests.support.stubs import rpc_pb2_grpc as services
 from tests.support.tiers import missing
 
 pytestmark = pytest.mark.system("host")

@@ -28,13 +28,13 @@ from kvserver.testing.ports import free_port, free_ports
 from kvserver.tools.kvctl.check import PERF_SECONDS
 from kvserver.tools.kvctl.main import kvctl
 from kvserver.tools.kvutl.main import kvutl
+from tests.support.grpc_stubs import MaintenanceStub
 from tests.support.kubernetes.apiserver import api_server
 from tests.support.members.servers import wait_until
 from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.programs.installation import installed_programs
 from tests.support.programs.shell import POLL_SECONDS, SECONDS_MAX, Shell
 from tests.support.programs.tools import kubernetes_programs
-from tests.support.stubs.rpc_pb2_grpc import MaintenanceStub
 
 POD = "{apiVersion: v1, kind: Pod, metadata: {name: web, namespace: default}}"
 CLUSTER = """

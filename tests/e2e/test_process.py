@@ -17,8 +17,8 @@ from kvserver.app.server import MemberServer
 from kvserver.limits import SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.proto import rpc_pb2 as rpc
 from tests.e2e.ledger import Ledger, Load, audit
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, ServerProcess, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
 from tests.support.tiers import require_root
 
 STOP_SECONDS_MAX = 60.0

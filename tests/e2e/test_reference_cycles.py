@@ -18,11 +18,10 @@ from websockets.sync.client import connect
 from kvserver.client import CallFailed
 from kvserver.proto import election_pb2, lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.members.clusters import CALM, SECONDS_MAX, Cluster, cluster_of
 from tests.support.members.garbage_member import MARK
 from tests.support.members.servers import ServerProcess, wait_until
-from tests.support.stubs import election_pb2_grpc, lock_pb2_grpc
-from tests.support.stubs import rpc_pb2_grpc as services
 
 REPEATS, ATTEMPTS = 8, 4
 REQUIRE_LEADER = (("hasleader", "true"),)
@@ -75,20 +74,20 @@ def wait_for_lock(member: ServerProcess) -> None:
     with member.channel() as channel, member.client() as client, client.lock("lock"):
         request = lock_pb2.LockRequest(name=b"lock", lease=client.grant_lease(60).ID)
         with pytest.raises(grpc.RpcError):
-            lock_pb2_grpc.LockStub(channel).Lock(request, timeout=0.1)
+            services.LockStub(channel).Lock(request, timeout=0.1)
         # The cancelled call may still win, and would hold the lock until its lease expires.
         client.revoke_lease(request.lease)
 
 
 def fail_to_lock(member: ServerProcess) -> None:
     with member.channel() as channel, pytest.raises(grpc.RpcError, match="lease not found"):
-        lock_pb2_grpc.LockStub(channel).Lock(lock_pb2.LockRequest(name=b"lock", lease=1))
+        services.LockStub(channel).Lock(lock_pb2.LockRequest(name=b"lock", lease=1))
 
 
 def observe_election(member: ServerProcess) -> None:
     request = election_pb2.LeaderRequest(name=b"election")
     with member.channel() as channel, member.client() as client, client.election("election", "v"):
-        next(election_pb2_grpc.ElectionStub(channel).Observe(request, metadata=REQUIRE_LEADER))
+        next(services.ElectionStub(channel).Observe(request, metadata=REQUIRE_LEADER))
 
 
 def use_gateway(member: ServerProcess) -> None:

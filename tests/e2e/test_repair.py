@@ -19,6 +19,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record
 from kvserver.tools.kvutl.main import run as kvutl
+from tests.support import grpc_stubs as services
 from tests.support.access.certificates import Authority
 from tests.support.members.clusters import (
     CALM,
@@ -45,7 +46,6 @@ from tests.support.storage.database_files import (
     overwrite,
     zero_page,
 )
-from tests.support.stubs import rpc_pb2_grpc as services
 
 KEY, VALUE = b"the-key", b"the-value"
 LOG_BYTES = 10_000_000

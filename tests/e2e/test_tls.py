@@ -22,11 +22,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_ports
 from kvserver.tls.certificates import serial_text
+from tests.support import grpc_stubs as services
 from tests.support.access.certificates import Authority, Identity
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 from tests.support.programs.etcd_binaries import etcd_release
-from tests.support.stubs import rpc_pb2_grpc as services
 
 SECONDS_MAX = 60.0
 """Timeout that only a hanging test reaches."""

@@ -26,9 +26,9 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.console.support.serving import ServeProcess
 from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import KEYDECK_COMMAND, keydeck_server, running
 from tests.support.programs.etcd_binaries import REPOSITORY
-from tests.support.stubs import rpc_pb2_grpc as services
 
 ARCHIVES = sorted((REPOSITORY / "tests" / "fixtures").glob("data-*.tar.xz"))
 CALL_SECONDS_MAX = 60

@@ -12,9 +12,9 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from kvserver.proto import rpc_pb2
 from kvserver.transport.http1.websocket import CONTROL_FRAMES_BURST
 from kvserver.transport.limits import TransportLimits
+from tests.support import grpc_stubs
 from tests.support.clients.gateway_client import b64
 from tests.support.members.in_process import Member, running
-from tests.support.stubs import rpc_pb2_grpc
 
 
 def socket(member: Member, path: str, **options: Any) -> connect:
@@ -28,7 +28,7 @@ async def receive_json(connection: ClientConnection) -> Any:
 
 async def enable_auth(member: Member) -> str:
     """Enable auth with a root user, and return root's token."""
-    auth = rpc_pb2_grpc.AuthStub(member.channel)
+    auth = grpc_stubs.AuthStub(member.channel)
     await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="x"))
     await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
     await auth.AuthEnable(rpc_pb2.AuthEnableRequest())

@@ -18,8 +18,8 @@ from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.lease import Authorize, LeaderLeases, LeaseService
 from kvserver.transport.turns import TASK_SECONDS
+from tests.support import grpc_stubs
 from tests.support.members.fake_member import WAIT_SECONDS, FakeMember, serving, until
-from tests.support.stubs import rpc_pb2_grpc
 
 NO_LEADER = (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
 
@@ -53,8 +53,8 @@ class Served:
         self.channel: grpc.aio.Channel
 
     @property
-    def stub(self) -> rpc_pb2_grpc.LeaseStub:
-        return rpc_pb2_grpc.LeaseStub(self.channel)
+    def stub(self) -> grpc_stubs.LeaseStub:
+        return grpc_stubs.LeaseStub(self.channel)
 
     async def grant(self, lease_id: int, ttl: int) -> rpc_pb2.LeaseGrantResponse:
         request = rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=ttl)

@@ -10,8 +10,8 @@ import grpc
 
 from kvserver.platform import failpoints
 from kvserver.proto import kv_pb2, rpc_pb2
+from tests.support import grpc_stubs
 from tests.support.members.servers import ServerProcess, wait_until
-from tests.support.stubs import election_pb2_grpc, lock_pb2_grpc, rpc_pb2_grpc
 
 SECONDS_MAX = 60.0
 """The timeout for a test that hangs."""
@@ -23,11 +23,11 @@ class RpcClient:
     def __init__(self, server: ServerProcess) -> None:
         self.server = server
         self.channel = grpc.insecure_channel(server.endpoint)
-        self.kv = rpc_pb2_grpc.KVStub(self.channel)
-        self.lease = rpc_pb2_grpc.LeaseStub(self.channel)
-        self.auth = rpc_pb2_grpc.AuthStub(self.channel)
-        self.lock = lock_pb2_grpc.LockStub(self.channel)
-        self.election = election_pb2_grpc.ElectionStub(self.channel)
+        self.kv = grpc_stubs.KVStub(self.channel)
+        self.lease = grpc_stubs.LeaseStub(self.channel)
+        self.auth = grpc_stubs.AuthStub(self.channel)
+        self.lock = grpc_stubs.LockStub(self.channel)
+        self.election = grpc_stubs.ElectionStub(self.channel)
 
     def grant(self, *ids: int) -> None:
         for lease_id in ids:

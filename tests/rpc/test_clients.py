@@ -15,16 +15,16 @@ from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.rpc.diagnostics.busy_keys import KEY_BYTES_MAX, KEYS_MAX, BusyKeys, KeyUse
 from kvserver.transport import Method
 from tests.rpc.member import slow_disk
+from tests.support import grpc_stubs
 from tests.support.members.in_process import running
-from tests.support.stubs import clients_pb2_grpc, rpc_pb2_grpc
 
 
 async def watched(member: Any, key: bytes) -> Any:
     """Open a watch on a second connection with a distinct user agent."""
     options = [("grpc.primary_user_agent", "backup-job/2"), ("grpc.use_local_subchannel_pool", 1)]
     channel = grpc.aio.insecure_channel(member.address, options=options)
-    await rpc_pb2_grpc.KVStub(channel).Put(rpc_pb2.PutRequest(key=b"k", value=b"v"))
-    watch = rpc_pb2_grpc.WatchStub(channel).Watch()
+    await grpc_stubs.KVStub(channel).Put(rpc_pb2.PutRequest(key=b"k", value=b"v"))
+    watch = grpc_stubs.WatchStub(channel).Watch()
     create = rpc_pb2.WatchCreateRequest(key=key, watch_id=7)
     await watch.write(rpc_pb2.WatchRequest(create_request=create))
     assert (await watch.read()).created
@@ -39,7 +39,7 @@ async def other_client(stub: Any) -> clients_pb2.ConnectedClient:
 
 async def test_clients_are_listed_with_their_load_and_watches(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         channel, _ = await watched(member, b"/jobs")
         found = await other_client(stub)
         assert (found.requests, found.open_calls, found.watch_count) == (1, 1, 1)
@@ -54,7 +54,7 @@ async def test_clients_are_listed_with_their_load_and_watches(tmp_path: Path) ->
 
 async def test_listing_does_not_renew_the_token_of_a_listed_client(tmp_path: Path) -> None:
     async with running(tmp_path, auth_token_ttl=1, bcrypt_cost=4) as member:
-        auth = rpc_pb2_grpc.AuthStub(member.channel)
+        auth = grpc_stubs.AuthStub(member.channel)
         await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="secret"))
         await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
         await auth.AuthEnable(rpc_pb2.AuthEnableRequest())
@@ -65,10 +65,10 @@ async def test_listing_does_not_renew_the_token_of_a_listed_client(tmp_path: Pat
 
         options = [("grpc.use_local_subchannel_pool", 1)]
         async with grpc.aio.insecure_channel(member.address, options=options) as channel:
-            watch = rpc_pb2_grpc.WatchStub(channel).Watch(metadata=await sign_in())
+            watch = grpc_stubs.WatchStub(channel).Watch(metadata=await sign_in())
             await watch.write(rpc_pb2.WatchRequest(create_request={"key": b"k"}))
             await watch.read()
-            stub = clients_pb2_grpc.ClientsStub(member.channel)
+            stub = grpc_stubs.ClientsStub(member.channel)
             async with asyncio.timeout(20):
                 while True:  # until the token has expired, which leaves the watcher without a user
                     with suppress(grpc.RpcError):  # on a busy machine, the new token expires too
@@ -80,7 +80,7 @@ async def test_listing_does_not_renew_the_token_of_a_listed_client(tmp_path: Pat
 
 async def test_cancelling_a_watch_keeps_its_connection_open(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         channel, watch = await watched(member, b"/jobs")
         address = (await other_client(stub)).address
         listed = await stub.List(clients_pb2.ClientsRequest(address=address))
@@ -97,14 +97,14 @@ async def test_cancelling_a_watch_keeps_its_connection_open(tmp_path: Path) -> N
 
 async def test_disconnected_client_loses_its_streams_and_can_reconnect(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         channel, watch = await watched(member, b"/jobs")
         address = (await other_client(stub)).address
         await stub.Disconnect(clients_pb2.DisconnectRequest(address=address))
         with pytest.raises(grpc.aio.AioRpcError):
             await watch.read()
         request = rpc_pb2.RangeRequest(key=b"k")
-        found = await rpc_pb2_grpc.KVStub(channel).Range(request, wait_for_ready=True)
+        found = await grpc_stubs.KVStub(channel).Range(request, wait_for_ready=True)
         assert found.count == 1
         assert (await other_client(stub)).address != address
         assert (
@@ -117,7 +117,7 @@ async def test_disconnected_client_loses_its_streams_and_can_reconnect(tmp_path:
 @pytest.mark.parametrize("address", ["", "127.0.0.1:1"])
 async def test_disconnecting_an_unknown_address_fails(tmp_path: Path, address: str) -> None:
     async with running(tmp_path) as member:
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stub.Disconnect(clients_pb2.DisconnectRequest(address=address))
         assert raised.value.code() is grpc.StatusCode.NOT_FOUND
@@ -125,7 +125,7 @@ async def test_disconnecting_an_unknown_address_fails(tmp_path: Path, address: s
 
 async def test_client_cannot_disconnect_itself(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         [caller] = (await stub.List(clients_pb2.ClientsRequest())).clients
         with pytest.raises(grpc.aio.AioRpcError, match="this is your own connection"):
             await stub.Disconnect(clients_pb2.DisconnectRequest(address=caller.address))
@@ -135,7 +135,7 @@ async def test_slow_rpc_calls_appear_in_the_slow_call_list(tmp_path: Path) -> No
     async with running(tmp_path, warning_unary_request_duration=0.05) as member:
         with slow_disk():
             await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame"))
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         [slow] = (await stub.List(clients_pb2.ClientsRequest())).slow_calls
         assert slow.method == "/etcdserverpb.KV/Put"
         assert slow.seconds >= 0.05
@@ -144,7 +144,7 @@ async def test_slow_rpc_calls_appear_in_the_slow_call_list(tmp_path: Path) -> No
 
 async def test_busy_key_statistics_count_requests_per_key(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        stub = clients_pb2_grpc.ClientsStub(member.channel)
+        stub = grpc_stubs.ClientsStub(member.channel)
         await member.channel.channel_ready()
         counting = [stub.BusyKeys(clients_pb2.BusyKeysRequest(seconds=1)) for _ in range(2)]
         # A connection's requests arrive in order, so these two are waiting when the others come.

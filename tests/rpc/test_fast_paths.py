@@ -14,8 +14,8 @@ import pytest
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.services import kv
 from tests.rpc.member import SECONDS_MAX
+from tests.support import grpc_stubs
 from tests.support.members.in_process import Member, running
-from tests.support.stubs import rpc_pb2_grpc
 
 KEYS = (b"a", b"a", b"b", b"c") * 5 + (b"",)
 COUNTERS = ("etcd_mvcc_put_total", "etcd_mvcc_range_total", "etcd_mvcc_txn_total")
@@ -37,7 +37,7 @@ def random_request(rng: random.Random, revision: int) -> tuple[str, Any]:
 
 async def log_in(member: Member) -> str:
     """Enable authentication. Return the token of a user who may write a and b, and read a."""
-    auth = rpc_pb2_grpc.AuthStub(member.channel)
+    auth = grpc_stubs.AuthStub(member.channel)
     for name in ("root", "u"):
         await auth.RoleAdd(rpc_pb2.AuthRoleAddRequest(name=name))
         await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name=name, password="pw"))

@@ -14,9 +14,8 @@ from kvserver.rpc.access import ANONYMOUS_REQUEST_BYTES_MAX
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.services.auth import AuthService
 from kvserver.rpc.services.downgrade import DowngradeService
+from tests.support.grpc_stubs import AuthStub, ElectionStub
 from tests.support.members.in_process import running
-from tests.support.stubs.election_pb2_grpc import ElectionStub
-from tests.support.stubs.rpc_pb2_grpc import AuthStub
 
 SECONDS_MAX = 20
 

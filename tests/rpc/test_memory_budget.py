@@ -16,9 +16,9 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.transport.memory_share import Share
 from tests.rpc.async_calls import watch
 from tests.storage.mvcc.fakes import Compare, Delete, Put, Range, txn
+from tests.support import grpc_stubs
 from tests.support.clients.gateway_client import b64
 from tests.support.members.in_process import Member, running
-from tests.support.stubs import election_pb2_grpc
 
 KEYS = [b"k/%02d" % number for number in range(40)]
 VALUE = bytes(100_000)
@@ -69,7 +69,7 @@ async def past_events(member: Member) -> list[bytes]:
 
 
 def observe(member: Member) -> Any:
-    stub = election_pb2_grpc.ElectionStub(member.channel)
+    stub = grpc_stubs.ElectionStub(member.channel)
     return stub.Observe(election_pb2.LeaderRequest(name=b"k"))
 
 

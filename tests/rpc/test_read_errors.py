@@ -16,8 +16,8 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn_response import TxnResponse
 from kvserver.tools.kvutl.main import run
 from tests.rpc.async_calls import put, until, watch
+from tests.support import grpc_stubs
 from tests.support.members.in_process import Member, running
-from tests.support.stubs import election_pb2_grpc
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 
@@ -94,7 +94,7 @@ async def test_election_observe_stream_fails_if_a_stored_event_cannot_be_read(
         "kvserver.watch.hub.WatchHub.start", lambda hub, w, _: hub._mark_unsynced(w, 1)
     )
     monkeypatch.setattr(Store, "events_from", damaged)
-    election = election_pb2_grpc.ElectionStub(member.channel)
+    election = grpc_stubs.ElectionStub(member.channel)
     observer = election.Observe(election_pb2.LeaderRequest(name=b"e"), timeout=60)
     assert (await observer.read()).kv.key == b"e/1"
     with pytest.raises(grpc.RpcError, match="can't be read"):

@@ -15,10 +15,10 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing import Cluster, Member, ServerFailed, running_cluster, running_member
+from tests.support import grpc_stubs as services
 from tests.support.access.certificates import Authority
 from tests.support.members.clusters import retry_during_elections
 from tests.support.members.servers import STOPPED, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
 
 SECONDS_MAX = 120
 RUN_UNTIL_KILLED = """

@@ -15,9 +15,9 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.watch import ProgressTicker, WatchService, progress_interval
+from tests.support import grpc_stubs
 from tests.support.members.fake_member import WAIT_SECONDS, FakeMember, serving, until
 from tests.support.members.in_process import Lines
-from tests.support.stubs import rpc_pb2_grpc
 from tests.watch.fakes import HubHarness
 
 
@@ -47,7 +47,7 @@ class Served:
             raise self.refusal
 
     def open(self, **metadata: str) -> Client:
-        stub = rpc_pb2_grpc.WatchStub(self.channel)
+        stub = grpc_stubs.WatchStub(self.channel)
         return Client(stub.Watch(metadata=tuple(metadata.items())))
 
 

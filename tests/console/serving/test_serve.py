@@ -25,9 +25,9 @@ from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_ports
 from tests.console.support.serving import ServeProcess
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import ETCD, KEYDECK, PROGRAMS, kinds, program
 from tests.support.programs.etcd_binaries import REPOSITORY
-from tests.support.stubs import rpc_pb2_grpc as services
 
 pytestmark = pytest.mark.integration
 

@@ -19,11 +19,11 @@ from kvserver.rpc.services.snapshot import SnapshotMessages, SnapshotService
 from kvserver.storage.bbolt.spool import ClosableView
 from kvserver.storage.filesystem import RealFileSystem
 from tests.storage.bbolt.images import contents, revision
+from tests.support import grpc_stubs
 from tests.support.members.fake_member import FakeMember, serving, until
 from tests.support.storage.memory_backend import MemoryBackend
-from tests.support.stubs import rpc_pb2_grpc
 
-Stub = rpc_pb2_grpc.MaintenanceStub
+Stub = grpc_stubs.MaintenanceStub
 
 
 class Served:

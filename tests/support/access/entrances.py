@@ -24,11 +24,11 @@ from websockets.exceptions import InvalidStatus
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
+from tests.support import grpc_stubs as services
 from tests.support.access.certificates import ONLY_ENCIPHERMENT, Authority, Identity
 from tests.support.clients.gateway_client import SECONDS_MAX, b64
 from tests.support.members.servers import ServerProcess, program, wait_until
 from tests.support.programs.tools import system_program
-from tests.support.stubs import rpc_pb2_grpc as services
 
 USERS = ("alice", "bob")
 """Each may read only the key that has the user's name."""

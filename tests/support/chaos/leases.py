@@ -15,9 +15,9 @@ from typing import Any
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.chaos.load import CALL_SECONDS_MAX, Caller
 from tests.support.models.linearizability import Operation
-from tests.support.stubs import rpc_pb2_grpc as services
 
 PREFIX = b"lease/"
 PAUSE_SECONDS = 0.3

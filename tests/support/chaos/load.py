@@ -15,11 +15,11 @@ from typing import Any
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember
 from tests.support.clients.retries import Attempts
 from tests.support.models.linearizability import Operation
 from tests.support.models.linearizability.history import kvs_shown
-from tests.support.stubs import rpc_pb2_grpc as services
 
 CALL_SECONDS_MAX = 2.0
 SHORT_SECONDS = (0.005, 0.02, 0.2)

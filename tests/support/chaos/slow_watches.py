@@ -14,9 +14,9 @@ from typing import Any
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.chaos.cluster import ChaosMember
 from tests.support.members.clusters import retry_during_elections
-from tests.support.stubs import rpc_pb2_grpc as services
 
 KEY = b"slow"
 VALUE = bytes(100_000)

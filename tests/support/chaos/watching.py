@@ -11,10 +11,10 @@ from typing import Any
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.chaos.cluster import ChaosCluster
 from tests.support.chaos.load import Caller, CallHistory
 from tests.support.models.watch_checks import StreamLog, Truth, WatcherLog, check_resumed
-from tests.support.stubs import rpc_pb2_grpc as services
 
 STREAM_SECONDS_MAX = 4.0
 """The maximum time that a watch stays on one member before it resumes on another."""

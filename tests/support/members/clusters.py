@@ -22,8 +22,8 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.process import form_cluster, start_together
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, program, wait_until
-from tests.support.stubs import rpc_pb2_grpc as services
 
 SECONDS_MAX = 120.0
 CALL_SECONDS_MAX = 30.0

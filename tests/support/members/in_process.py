@@ -16,8 +16,7 @@ from kvserver.config import Config
 from kvserver.config.complete import complete
 from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.observability.logs import Level, Logger
-from tests.support import logged_exceptions
-from tests.support.stubs import rpc_pb2_grpc
+from tests.support import grpc_stubs, logged_exceptions
 
 
 class Lines:
@@ -66,11 +65,11 @@ class Member:
         self.channel = grpc.aio.insecure_channel(
             self.address, options=[("grpc.max_receive_message_length", -1)]
         )
-        self.kv = rpc_pb2_grpc.KVStub(self.channel)
-        self.lease = rpc_pb2_grpc.LeaseStub(self.channel)
-        self.watch = rpc_pb2_grpc.WatchStub(self.channel)
-        self.maintenance = rpc_pb2_grpc.MaintenanceStub(self.channel)
-        self.cluster = rpc_pb2_grpc.ClusterStub(self.channel)
+        self.kv = grpc_stubs.KVStub(self.channel)
+        self.lease = grpc_stubs.LeaseStub(self.channel)
+        self.watch = grpc_stubs.WatchStub(self.channel)
+        self.maintenance = grpc_stubs.MaintenanceStub(self.channel)
+        self.cluster = grpc_stubs.ClusterStub(self.channel)
 
     async def get(
         self, path: str, method: str = "GET", address: str = "", body: bytes = b""

@@ -29,9 +29,9 @@ import pytest
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.process import POLL_SECONDS, MemberProcess, polls
+from tests.support import grpc_stubs as services
 from tests.support import logged_exceptions
 from tests.support.programs.etcd_binaries import OLD_ETCD, EtcdRelease, etcd_release, release_at
-from tests.support.stubs import rpc_pb2_grpc as services
 
 ETCD = "etcd"
 KEYDECK = "keydeck"

@@ -10,9 +10,9 @@ import grpc
 
 from kvserver.proto import auth_pb2, kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.members.servers import PROGRAMS, ServerProcess
 from tests.support.programs.etcd_binaries import REPOSITORY, EtcdRelease
-from tests.support.stubs import rpc_pb2_grpc as services
 
 COMMAND_SECONDS_MAX = 180
 LEASES = 40

@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support import grpc_stubs as services
 from tests.support.members.clusters import PASSING, ClusterMember
-from tests.support.stubs import rpc_pb2_grpc as services
 
 LOGIN_ERRORS = (
     "invalid auth token",

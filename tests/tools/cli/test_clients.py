@@ -11,8 +11,8 @@ import pytest
 
 from kvserver.client import CallFailed, Client
 from kvserver.proto import rpc_pb2
+from tests.support import grpc_stubs
 from tests.support.members.servers import ServerProcess
-from tests.support.stubs import rpc_pb2_grpc
 from tests.tools.cli.calling import Result
 
 Run = Callable[..., Result]
@@ -26,7 +26,7 @@ def watch(server: ServerProcess) -> Iterator[grpc.Call]:
     with grpc.insecure_channel(server.client_url.removeprefix("http://"), options) as channel:
         create = rpc_pb2.WatchCreateRequest(key=b"jobs/", range_end=b"jobs0")
         request = rpc_pb2.WatchRequest(create_request=create)
-        watch = rpc_pb2_grpc.WatchStub(channel).Watch(iter([request]))
+        watch = grpc_stubs.WatchStub(channel).Watch(iter([request]))
         assert next(watch).created
         yield watch
 
@@ -81,7 +81,7 @@ def test_clients_disconnect_closes_the_connection(watch: grpc.Call, kvctl: Run, 
 def test_top_shows_the_busiest_clients_and_keys(server: ServerProcess, done: Done) -> None:
     """Keys that look like rich's markup are shown too."""
     channel = grpc.insecure_channel(server.client_url.removeprefix("http://"))
-    get = rpc_pb2_grpc.KVStub(channel).Range
+    get = grpc_stubs.KVStub(channel).Range
     is_over = threading.Event()
 
     def read() -> None:

@@ -17,10 +17,10 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from tests.storage.bbolt.images import revision, store_image
+from tests.support import grpc_stubs
 from tests.support.members.servers import ServerProcess
 from tests.support.storage.bbolt_image import write_image
 from tests.support.storage.snapshots import key_value
-from tests.support.stubs import rpc_pb2_grpc
 
 pytestmark = pytest.mark.integration
 
@@ -58,7 +58,7 @@ def endpoint(server: ServerProcess, done: Callable[..., str]) -> Iterator[str]:
     done("put", KEY, HOSTILE)
     options = [("grpc.primary_user_agent", HOSTILE)]
     with closing(grpc.insecure_channel(server.client_url.partition("//")[2], options)) as channel:
-        rpc_pb2_grpc.AuthStub(channel).AuthStatus(rpc_pb2.AuthStatusRequest(), 60)
+        grpc_stubs.AuthStub(channel).AuthStatus(rpc_pb2.AuthStatusRequest(), 60)
         yield f"--endpoints={server.client_url}"
 
 
