@@ -22,7 +22,7 @@ from kvserver.storage.backend.intact_rows import UndamagedRows
 from kvserver.storage.backend.tables import AUTH_USERS, KEY
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.restore import NEW_LOG_BYTES, restored_bytes
-from kvserver.storage.datadir import DataDir, holds_etcd_database
+from kvserver.storage.datadir import DataDir, holds_etcd_database, reject_unknown_format
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
@@ -181,6 +181,7 @@ def _read_data_directory(machine: Machine, location: str, files: ExitStack) -> D
                     f"{location} is a data directory of etcd: use the file that `etcdctl snapshot "
                     "save` writes instead"
                 )
+            reject_unknown_format(fs, source)
             rows = None  # the log alone may be enough
             if fs.exists(source.database):
                 rows = read_rows(_open_database(source, source_files))

@@ -23,8 +23,8 @@ owner.
 
 The current format number is 3. It stands for the layout above, with the log and snapshot files in
 etcd's formats, and with the LMDB tables of spec/storage.md §4.1 plus checksums
-(backend/checksums.py). The server refuses formats 1 and 2, which were never released. It also
-refuses a higher format, and a directory that has data but no format number.
+(backend/checksums.py). The server refuses any other format, and a directory that has data but no
+format number.
 
 If all users of the machine have access to a path, the server sets its mode to 0700 (0600 for a
 file) at the start. The server starts even if that fails, because a volume may belong to another
@@ -161,7 +161,7 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
     """
     with ExitStack() as stack:
         try:
-            reject_old_format(fs, layout)
+            reject_unknown_format(fs, layout)
             reject_wrong_level(fs, layout)
             if fs.exists(os.path.join(layout.root, STAGING_NAME)) and not fs.exists(layout.member):
                 raise DataDirError(
@@ -219,28 +219,15 @@ def reject_diverged(fs: FileSystem, layout: DataDir) -> None:
         )
 
 
-def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
-    """Raise `DataDirError` if the directory has an old format. This function only reads, and
-    must be called before anything else opens the directory."""
+def reject_unknown_format(fs: FileSystem, layout: DataDir) -> None:
+    """Raise `DataDirError` if the directory has another format number. This function only reads,
+    and must be called before anything else opens the directory."""
     text = _format_text(fs, layout)
-    if text.isdigit() and int(text) < FORMAT and not holds_etcd_database(fs, layout):
+    if text.isdigit() and int(text) != FORMAT and not holds_etcd_database(fs, layout):
         raise DataDirError(
-            f"the data directory {layout.root!r} has format {text}, which only unreleased versions "
-            f"of Keydeck wrote; this version reads format {FORMAT}. "
-            "Start the member with the version that wrote it, save its data with "
-            "`kvctl snapshot save FILE`, and restore that with "
-            "`kvutl snapshot restore FILE --data-dir NEW-DIR`. If the other members have a quorum, "
-            "you can instead remove this member and add it again with an empty directory"
+            f"the data directory {layout.root!r} has format {text}; this Keydeck only reads "
+            f"format {FORMAT}. Use the version of Keydeck that wrote it"
         )
-
-
-def reject_old_database(fs: FileSystem, path: str) -> None:
-    """Raise `DataDirError` if `path` is the database of a data directory with an old format. Old
-    formats have no checksums, so reading such a database would wrongly report damage."""
-    for full_path in os.path.abspath(path), os.path.realpath(path):
-        layout = DataDir.at(os.path.abspath(os.path.join(full_path, "../../..")))
-        if layout.database == full_path:
-            reject_old_format(fs, layout)
 
 
 def _format_text(fs: FileSystem, layout: DataDir) -> str:
@@ -336,7 +323,6 @@ def has_format(fs: FileSystem, layout: DataDir) -> bool:
 
     Raises `DataDirError` if:
 
-    - the format is too new;
     - the format file is invalid, and there is no member record;
     - the format file and the member record are both missing, but the directory has data."""
     path = os.path.join(layout.member, FORMAT_NAME)
@@ -348,11 +334,6 @@ def has_format(fs: FileSystem, layout: DataDir) -> bool:
         return False
     if not text.isdigit():
         raise DataDirError(f"{path!r} is damaged: it should hold a format number, not {text!r}")
-    if int(text) > FORMAT:
-        raise DataDirError(
-            f"the data directory {layout.root!r} has format {text}; this Keydeck only reads "
-            f"formats up to {FORMAT}. Start it with the newer Keydeck that wrote it"
-        )
     return True
 
 

@@ -27,8 +27,6 @@ from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.pages import MAGIC
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import bounded_slices
-from kvserver.storage.datadir import reject_old_database
-from kvserver.storage.filesystem import RealFileSystem
 
 PIECE_PAIRS = 1000
 PIECE_BYTES = 1 << 20
@@ -86,8 +84,7 @@ class FileReader:
 @contextmanager
 def open_file(path: str) -> Iterator[FileReader]:
     """Check all of a backend file, and open it for reading. Raises `DamagedDatabase` if the file is
-    damaged, and another `FatalError` if it is in use, is unreadable or has an old format."""
-    reject_old_database(RealFileSystem(), path)
+    damaged, and another `FatalError` if it is in use or unreadable."""
     with lmdb_errors(f"cannot read {path}"), read_lock(path) as locked, open_pages(path) as pages:
         environment = lmdb.open(
             path,

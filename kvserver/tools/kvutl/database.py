@@ -23,8 +23,7 @@ from kvserver.storage.datadir import (
     BBOLT_MAGIC,
     BBOLT_MAGIC_OFFSET,
     DataDir,
-    reject_old_database,
-    reject_old_format,
+    reject_unknown_format,
     reject_wrong_level,
 )
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, read_or_empty
@@ -75,11 +74,10 @@ class Database(Protocol):
 
 def data_directory(path: str, wal_dir: str = "") -> DataDir:
     """Return the paths of a data directory that is to be read. Raises `DataDirError` if `path` is
-    a directory or database in an old format, or is one level above or below a data directory."""
+    a directory in an unknown format, or is one level above or below a data directory."""
     layout = DataDir.at(path, wal_dir)
-    reject_old_format(RealFileSystem(), layout)
+    reject_unknown_format(RealFileSystem(), layout)
     reject_wrong_level(RealFileSystem(), layout)
-    reject_old_database(RealFileSystem(), path)
     return layout
 
 

@@ -194,9 +194,13 @@ def test_data_directory_without_a_format_version_is_refused(layout: DataDir) -> 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
-    [(str(FORMAT + 1), "Start it with the newer Keydeck"), ("abc", "should hold a format number")],
+    [
+        (str(FORMAT + 1), "only reads format"),
+        (str(FORMAT - 1), "only reads format"),
+        ("abc", "should hold a format number"),
+    ],
 )
-def test_newer_or_invalid_format_version_is_refused(
+def test_unknown_or_invalid_format_version_is_refused(
     layout: DataDir, text: str, reason: str
 ) -> None:
     prepare_and_release(layout)
