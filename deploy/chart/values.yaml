@@ -1,4 +1,4 @@
-# The image of the operator, the console and the members of `cluster`. `make image` builds it.
+# The image of the operator and the console. `make image` builds it.
 image: keydeck:0.1.0
 imagePullPolicy: IfNotPresent
 # As in a Pod: [{name: my-registry}]
@@ -39,23 +39,6 @@ console:
   # An empty storageClassName selects the default class.
   storage: {size: 2Gi, storageClassName: ""}
   resources: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}
-  # As operator.pod.
-  pod: {}
-
-# A cluster without the operator, as a StatefulSet. You found it with a command, and replace members yourself.
-cluster:
-  enabled: false
-  # The number of members. It can't be changed later.
-  replicas: 3
-  # The NAME of your Secrets NAME-tls, for the client port, and NAME-peer-tls, which needs another CA.
-  # Each has ca.crt, tls.crt and tls.key. If this is empty, Helm creates keydeck-tls, keydeck-peer-tls
-  # and keydeck-client-tls, which are valid for ten years. Set it if you deploy the output of
-  # `helm template`, which has new certificates every time: Kubernetes refuses to replace them.
-  certificate: ""
-  storage: {size: 8Gi, storageClassName: ""}
-  # Flags of the server, without the leading dashes. Values are strings, and sizes have no unit.
-  options: {auto-compaction-retention: 1h, quota-backend-bytes: "4294967296"}
-  resources: {requests: {cpu: 250m, memory: 512Mi}}
   # As operator.pod.
   pod: {}
 

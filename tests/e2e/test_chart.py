@@ -18,25 +18,22 @@ pytestmark = pytest.mark.system("kubernetes")
 
 CHART = REPOSITORY / "deploy/chart"
 ALL_PARTS = {
-    "cluster.enabled": True,
     "console.enabled": True,
     "console.endpoints": "http://keydeck:2379",
     "monitoring.enabled": True,
 }
 OPERATOR, CONSOLE = "Deployment/keydeck-operator", "Deployment/keydeck-console"
-MEMBERS, CONSOLE_VOLUME = "StatefulSet/keydeck", "PersistentVolumeClaim/keydeck-console"
+CONSOLE_VOLUME = "PersistentVolumeClaim/keydeck-console"
 OPERATOR_ROLE = "RoleBinding/keydeck-operator"
-PODS = [OPERATOR, CONSOLE, MEMBERS]
+PODS = [OPERATOR, CONSOLE]
 MONITORING = [
     "ConfigMap/keydeck-dashboard",
     "PodMonitor/keydeck-backup",
     "PodMonitor/keydeck-members",
     "PodMonitor/keydeck-operator",
     "PrometheusRule/keydeck",
-    "ServiceMonitor/keydeck",
 ]
 POD, CONTAINER = "spec.template.spec", "spec.template.spec.containers.0"
-CLAIM = "spec.volumeClaimTemplates.0.spec"
 LIMITS = {"limits": {"cpu": "7"}}
 SECRET_VARIABLE = {"name": "A", "valueFrom": {"secretKeyRef": {"name": "b", "key": "c"}}}
 EFFECTS: dict[str, tuple[Any, list[str], str, Any]] = {
@@ -62,22 +59,14 @@ EFFECTS: dict[str, tuple[Any, list[str], str, Any]] = {
     "console.storage.size": ("3Gi", [CONSOLE_VOLUME], "spec.resources.requests.storage", "3Gi"),
     "console.storage.storageClassName": ("a", [CONSOLE_VOLUME], "spec.storageClassName", "a"),
     "console.resources": (LIMITS, [CONSOLE], f"{CONTAINER}.resources.limits.cpu", "7"),
-    "cluster.replicas": (5, [MEMBERS], "spec.replicas", 5),
-    "cluster.certificate": ("a", [MEMBERS], f"{POD}.volumes.1.secret.secretName", "a-peer-tls"),
     "operator.pod": ({"serviceAccountName": "a"}, [OPERATOR_ROLE], "subjects.0.name", "a"),
     "console.pod": ({"tolerations": [{"key": "a"}]}, [CONSOLE], f"{POD}.tolerations.0.key", "a"),
-    "cluster.pod": ({"affinity": {}}, [MEMBERS], f"{POD}.affinity", {}),
-    "cluster.storage.size": ("3Gi", [MEMBERS], f"{CLAIM}.resources.requests.storage", "3Gi"),
-    "cluster.storage.storageClassName": ("a", [MEMBERS], f"{CLAIM}.storageClassName", "a"),
-    "cluster.options": ({"z": "a: #b"}, [MEMBERS], f"{CONTAINER}.command.-1", "--z=a: #b"),
-    "cluster.resources": (LIMITS, [MEMBERS], f"{CONTAINER}.resources.limits.cpu", "7"),
     "monitoring.labels": ({"team": "a"}, MONITORING, "metadata.labels.team", "a"),
 }
 """For each value: an example, the objects that it changes, the field, and the field's content."""
 SWITCHES = {
     "operator.enabled": OPERATOR,
     "console.enabled": CONSOLE,
-    "cluster.enabled": MEMBERS,
     "monitoring.enabled": "PrometheusRule/keydeck",
 }
 
@@ -117,15 +106,6 @@ def test_every_value_changes_its_objects() -> None:
     assert not [key for key in objects if key.startswith(("ClusterRole", "Secret"))]
 
 
-def test_peers_have_their_own_authority_and_clients_their_own_key() -> None:
-    objects = render({})
-    server, client, peer = (
-        objects[f"Secret/keydeck{x}-tls"]["data"] for x in ("", "-client", "-peer")
-    )
-    assert server["ca.crt"] == client["ca.crt"] != peer["ca.crt"]
-    assert server["tls.key"] != client["tls.key"]
-
-
 def test_operator_is_scraped() -> None:
     objects = render({})
     monitor, pod = objects["PodMonitor/keydeck-operator"], field(objects[OPERATOR], "spec.template")
@@ -163,17 +143,14 @@ def test_every_value_has_a_default_and_a_test() -> None:
         ("console.host", "a.example"),
         ("console.hosts", ["https://a.example"]),
         ("console.endpoints", ""),
-        ("cluster.replicas", 2),
-        ("cluster.options", {"quota-backend-bytes": 8589934592}),  # Helm would print 8.58e+09
-        ("cluster.options", {"--log-level": "debug"}),
-        ("cluster.storage.size", "8GB"),
+        ("console.storage.size", "8GB"),
         ("userId", 0),
     ],
 )
 def test_invalid_value_is_rejected_by_name(name: str, value: Any) -> None:
     done = template({name: value})
     assert done.returncode != 0
-    assert name.split(".")[-1] in done.stderr or "--log-level" in done.stderr
+    assert name.split(".")[-1] in done.stderr
 
 
 def undescribed(schema: Mapping[str, Any], path: str) -> Iterator[str]:

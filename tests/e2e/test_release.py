@@ -106,7 +106,7 @@ def test_release_has_all_files_and_their_checksums(dist: Path) -> None:
     [compiled] = dist.glob(COMPILED)
     expected = {f"{NAME}.tar.gz", PURE, compiled.name, f"{NAME}-image.tar", f"{NAME}.tgz"}
     expected.add(f"keydeck_client-{__version__}-py3-none-any.whl")
-    expected |= {f"keydeck-{part}.yaml" for part in ("operator", "cluster", "console")}
+    expected |= {f"keydeck-{part}.yaml" for part in ("operator", "console")}
     assert {file.name for file in dist.iterdir()} == {*expected, "SHA256SUMS"}
     checked = run("sha256sum", "--check", "--strict", "SHA256SUMS", directory=dist)
     assert set(checked.splitlines()) == {f"{name}: OK" for name in expected}

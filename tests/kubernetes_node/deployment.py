@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from lightkube.resources.apps_v1 import StatefulSet
 from lightkube.resources.core_v1 import Event, PersistentVolumeClaim, Pod, Secret, Service
 from lightkube.resources.policy_v1 import PodDisruptionBudget
 
@@ -41,7 +40,6 @@ KINDS: dict[str, Any] = {
     "pvc": PersistentVolumeClaim,
     "secret": Secret,
     "service": Service,
-    "statefulset": StatefulSet,
 }
 
 
@@ -83,8 +81,6 @@ class Kubernetes:
         found = self.get("pvc", claim)
         number = found["spec"]["volumeName"].removeprefix("local-")
         name = f"{claim}.{found['metadata']['namespace']}"
-        if claim.startswith("data-"):  # the StatefulSet's
-            name = f"{claim.removeprefix('data-')}-of-3"
         return self.node.directory / f"lib/volumes/{number}" / name
 
     # Waiting

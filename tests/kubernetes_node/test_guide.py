@@ -177,66 +177,19 @@ def test_guide_works_from_top_to_bottom(node: Node, shell: Shell, tmp_path: Path
     assert not re.search("/config-|/keydeck", node.kubectl("get", "pvc,secrets", "--output=name"))
 
 
-def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
-    node: Node, shell: Shell
-) -> None:
-    install, replace_member = blocks("Run a cluster without the operator")
-    shell.run(install)
-    certificate = ("get", "secret/keydeck-tls", "--output=jsonpath={.data}")
-    before = node.kubectl(*certificate)
-    upgrade = ("upgrade", "keydeck", "deploy/chart", "--reuse-values")
-    assert "must stay 3" in node.helm(*upgrade, "--set=cluster.replicas=1", fails=True)
-    node.helm(*upgrade)
-    rendered = "helm template keydeck deploy/chart --set cluster.enabled=true"
-    apply = "kubectl apply --dry-run=server -f -"
-    assert "`immutable` is set" in shell.run(f"{rendered} | {apply} 2>&1 || true")
-    assert node.kubectl(*certificate) == before
-
-    node.helm("uninstall", "keydeck", "--cascade=foreground")
-    # Helm's own --wait sometimes gives up at once, because the StatefulSet "still exists".
-    node.kubectl("wait", "--for=delete", "statefulset/keydeck", "--timeout=5m")
-    resized = "--set=cluster.enabled=true,cluster.replicas=5"
-    assert "must stay 3" in node.helm("install", "keydeck", "deploy/chart", resized, fails=True)
-    shell.run(install)  # which repeats the request to found a cluster
-    assert node.kubectl(*certificate) == before
-    get = "etcdctl get greeting --endpoints=https://keydeck:2379"
-    output = shell.run(f"until kubectl exec keydeck-2 -- {get}; do sleep 2; done")
-    assert output.split() == ["greeting", "hello"]
-
-    kubernetes = Kubernetes(node)
-    node.kubectl("rollout", "status", "statefulset/keydeck")
-    data = kubernetes.data_directory("data-keydeck-2")
-    data.rename(data.with_name("lost"))
-    kubernetes.kill_container("keydeck-2")
-    waits = "until kubectl logs keydeck-2 --tail=1 | grep 'has no data'; do sleep 2; done"
-    shell.run(waits, replace_member)
-    output = shell.run("until kubectl exec keydeck-2 -- etcdctl get greeting; do sleep 2; done")
-    assert output.split() == ["greeting", "hello"]
-
-    data = kubernetes.data_directory("data-keydeck-0")
-    data.rename(data.with_name("keydeck-1"))
-    kubernetes.kill_container("keydeck-0")
-    shell.run(waits.replace("keydeck-2", "keydeck-0").replace("has no data", "another member"))
-    node.kubectl("wait", "--timeout=2m", "--for=condition=Ready=false", "pod/keydeck-0")
-    node.kubectl("wait", "--timeout=2m", "--for=condition=Ready", "pod/keydeck-1", "pod/keydeck-2")
-    assert "would stop the cluster" in node.helm(*upgrade, fails=True)
-
-
 def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
     node: Node, shell: Shell
 ) -> None:
     values = (
-        "userId=1000680000,operator.namespace=default,cluster.enabled=true,cluster.replicas=1,"
-        "console.enabled=true,console.endpoints=https://keydeck:2379,"
-        "console.clientCertificate=keydeck-client-tls"
+        "userId=1000680000,operator.namespace=default,"
+        "console.enabled=true,console.etcdCluster=config"
     )
     notes = node.helm("install", "keydeck", "deploy/chart", f"--set={values}")
-    *commands, port_forward = re.findall("^  (token=.*|.*kubectl .*)", notes, re.MULTILINE)
-    assert len(commands) == 5
+    *commands, port_forward = re.findall("^  (kubectl .*)", notes, re.MULTILINE)
+    assert len(commands) == 3
+    create_single_member(node, "default")
     node.kubectl("rollout", "status", "deployment/keydeck-operator", "deployment/keydeck-console")
-    started = "until kubectl exec keydeck-0 -- true; do sleep 2; done"
-    put = "until kubectl exec keydeck-0 -- etcdctl put greeting hello; do sleep 2; done"
-    output = shell.run(started, *commands, put)
+    output = shell.run(*commands)
     with node.running("sh", "-c", port_forward):
         browser = Browser(node, "127.0.0.1", 8000)
         browser.sign_in_first(output)
@@ -245,16 +198,16 @@ def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
     assert node.kubectl("exec", "deployment/keydeck-operator", "--", "id", "-u") == "1000680000\n"
     operator = "--as=system:serviceaccount:default:keydeck-operator"
     assert "Forbidden" in node.kubectl(operator, "-n=kube-system", "get", "secret/a", fails=True)
-    create_single_member(node, "default")
 
 
 def test_plain_manifests_install_the_operator_a_cluster_and_the_console(
     node: Node, shell: Shell, tmp_path: Path
 ) -> None:
     node.run("make", "manifests", f"MANIFESTS={tmp_path}/dist")
-    output = shell.follow("Install without Helm")
+    operator, console = blocks("Install without Helm")
+    shell.run(operator)
     create_single_member(node, "keydeck")
-    shell.run("kubectl --namespace keydeck exec keydeck-0 -- etcdctl put greeting hello")
+    output = shell.run(console)
     browser = console_service(node, "keydeck")
     browser.sign_in_first(output)
     browser.wait_for_greeting()
@@ -268,3 +221,5 @@ def create_single_member(node: Node, namespace: str) -> None:
     node.apply({**kind, "metadata": metadata, "spec": {"image": KEYDECK, "replicas": 1}})
     ready = ("--for=jsonpath={.status.ready}=1/1", f"--timeout={SECONDS_MAX}s")
     node.kubectl(f"--namespace={namespace}", "wait", "etcdcluster/config", *ready)
+    put = ("exec", "service/config-client", "--", "etcdctl", "put", "greeting", "hello")
+    node.kubectl(f"--namespace={namespace}", *put)

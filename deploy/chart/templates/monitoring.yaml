@@ -41,19 +41,6 @@ spec:
   podMetricsEndpoints: [{port: metrics, honorLabels: true}]
 ---
 apiVersion: monitoring.coreos.com/v1
-kind: ServiceMonitor
-metadata:
-  name: keydeck
-  namespace: {{ .Release.Namespace }}
-  labels: {{- merge (include "keydeck.labels" $labels | fromYaml) $extra | toYaml | nindent 4 }}
-spec:
-  selector:
-    matchLabels: {{- include "keydeck.selector" $labels | nindent 6 }}
-  endpoints:
-    - port: metrics
-      relabelings: [{sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}]
----
-apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: keydeck
