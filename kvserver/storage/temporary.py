@@ -40,7 +40,7 @@ def temporary_directory() -> str:
     if _chosen_directories:
         return _chosen_directories[-1]
     for directory in (os.environ.get("TMPDIR", ""), DEFAULT_DIRECTORY):
-        if os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK):
+        if os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK, effective_ids=True):
             return os.path.abspath(directory)
     return tempfile.gettempdir()
 

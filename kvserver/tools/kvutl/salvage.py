@@ -34,7 +34,7 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
 from kvserver.storage.bbolt.bump import ClockBump
 from kvserver.storage.bbolt.importer import Importer
-from kvserver.storage.bbolt.restore import random_token, refuse_used_target, restore
+from kvserver.storage.bbolt.restore import random_token, refuse_used_target
 from kvserver.storage.datadir import LOCK_NAME, DataDir, data_files, holds_etcd_database
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
 from kvserver.storage.member_record import read_record
@@ -46,6 +46,7 @@ from kvserver.tools.cli.printing import quoted
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
 from kvserver.tools.kvutl.options import path_argument, utl_command
+from kvserver.tools.kvutl.owner import as_owner_of, restore_as_owner
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
@@ -102,10 +103,12 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     source = data_directory(path_argument(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, random_token(), urls)
-    _check_directories(fs, source, target)
-    if record := read_record(fs, source.member):
-        refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
-    set_aside = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
+    with as_owner_of(source.root):
+        _check_directories(fs, source, target)
+        if record := read_record(fs, source.member):
+            refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
+        set_aside = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
+    refuse_used_target(fs, target)
     if set_aside:
         print(
             f"! A repair has set {len(set_aside)} files aside as *{DAMAGED_SUFFIX}. They aren't "
@@ -113,12 +116,14 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
         )
     with unwinding_on_signals(), ExitStack() as files:
         rows = None
-        if fs.exists(source.database):
-            rows = read_rows(files.enter_context(read_lock(source.database)).fileno())
-        copy = files.enter_context(temporary_copy(intact_data(fs, source, rows)))
+        with as_owner_of(source.root):
+            if fs.exists(source.database):
+                rows = read_rows(files.enter_context(read_lock(source.database)).fileno())
+            data = intact_data(fs, source, rows)
+        copy = files.enter_context(temporary_copy(data))
         losses = copy.losses
         bump = ClockBump(SystemClock().wall()) if losses else None
-        restore(fs, copy.path, target, cluster, skip_hash_check=True, bump=bump)
+        restore_as_owner(copy.path, target, cluster, skip_hash_check=True, bump=bump)
     for loss in losses:
         print(f"✗ {loss}")
     if losses:
@@ -167,10 +172,9 @@ def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None
         raise CommandFailed(f"{source.root!r} isn't the data directory of a Keydeck member")
     if Path(target.root).resolve().is_relative_to(Path(source.root).resolve()):
         raise CommandFailed("--output must be outside of the damaged data directory")
-    refuse_used_target(fs, target)
     lock = os.path.join(source.member, LOCK_NAME)
     # Skip the check for a running server if the lock file is missing or read-only.
-    if os.access(lock, os.W_OK):
+    if os.access(lock, os.W_OK, effective_ids=True):
         with closing_handle(fs, fs.open(lock)) as handle:
             if not fs.lock(handle):
                 raise CommandFailed(f"{source.root!r} is in use by a server: stop it first")

@@ -18,7 +18,6 @@ from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.url_resolution import resolve_host, resolved_url
-from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import Bump, ClockBump, FixedBump
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.restore import (
@@ -27,7 +26,6 @@ from kvserver.storage.bbolt.restore import (
     random_token,
     refuse_used_target,
 )
-from kvserver.storage.bbolt.restore import restore as restore_files
 from kvserver.storage.bbolt.status import image_status
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
@@ -41,6 +39,7 @@ from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database, refuse_compressed
 from kvserver.tools.kvutl.options import UtlSettings, path_argument
+from kvserver.tools.kvutl.owner import as_owner_of, open_backup_as_owner, restore_as_owner
 
 BUMP_MAX = 2**62
 GROWTH_FACTOR_MAX = 1.1
@@ -65,7 +64,7 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     out = Output(settings.write_out)
     if not os.path.exists(path):
         raise CommandFailed(f"stat {path}: no such file or directory")
-    with open_backup(path, needs_digest=False) as contents:
+    with open_backup_as_owner(path, needs_digest=False) as contents:
         summary = image_status(contents)
     row = (
         f"{summary.hash:x}",
@@ -102,7 +101,7 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
 def verify(arguments: tuple[str, ...]) -> None:
     path = path_argument(arguments, "snapshot verify")
     refuse_compressed(path)
-    with open_snapshot_file(path) as file:
+    with as_owner_of(path), open_snapshot_file(path) as file:
         file.verify_digest()
         file.image.check()
         revision = image_status(file.image).revision
@@ -178,7 +177,7 @@ def restore(
     fs = RealFileSystem()
     target = DataDir.at(root, wal_dir)
     refuse_used_target(fs, target)  # fail now, not after a long download
-    write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
+    write = partial(restore_as_owner, target=target, cluster=cluster, bump=bump)
     if "://" not in path and not os.path.isdir(path):
         if at or rev or timeline:
             text = "--timeline needs" if timeline else "--at and --rev need"
