@@ -15,6 +15,17 @@ from pathlib import PurePath
 from kvserver.tools.cli.arguments import CommandFailed
 
 DIRECTORY_VARIABLES = ("ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE")
+BACKUP_VARIABLES = (
+    *("BACKUP_URL", "BACKUP_KEEP", "BACKUP_RESTORED_FROM"),
+    *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"),
+    *("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_CA_BUNDLE"),
+    *("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
+    *("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "AWS_REQUEST_PAYER", "AWS_CHECKSUM_ALGORITHM"),
+    *("AWS_SERVER_SIDE_ENCRYPTION", "AWS_SSE_KMS_KEY_ID", "AWS_SSE_BUCKET_KEY_ENABLED"),
+    "AWS_SSE_CUSTOMER_KEY_BASE64",
+)
+"""The shared variables of the backup. Root's `kvctl` gets them too, and others could make it send a
+file to a server (AWS_WEB_IDENTITY_TOKEN_FILE)."""
 SYSTEM_DIRECTORIES = (
     *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/run", "/sbin", "/sys", "/usr"),
     *("/opt/keydeck", "/var/lib/keydeck/console", "/var/lib/keydeck/server", "/var/spool"),
@@ -32,11 +43,8 @@ def is_server_variable(name: str) -> bool:
 
 
 def is_backup_variable(name: str) -> bool:
-    """Whether a variable of `backup.env` may be shared. AWS_WEB_IDENTITY_TOKEN_FILE and similar
-    variables may not, because they make root's `kvctl` send a file to a server."""
-    if name == "BACKUP_METRICS" or name.endswith("_FILE"):
-        return False
-    return bool(re.fullmatch(r"(AWS|BACKUP)_[A-Z0-9_]+", name))
+    """Whether a variable of `backup.env` may be shared."""
+    return name in BACKUP_VARIABLES
 
 
 def check_variables(variables: Mapping[str, str], is_shared: Callable[[str], bool]) -> None:

@@ -37,6 +37,7 @@ FORGERIES = {
     "option": {"backup": {"BACKUP_URL": "--help"}},
     "library for the backup": {"backup": S3 | {"LD_PRELOAD": "/mnt/b/x"}},
     "file for root to send": {"backup": S3 | {"AWS_WEB_IDENTITY_TOKEN_FILE": "/etc/shadow"}},
+    "command for root to run": {"backup": S3 | {"AWS_PAGER": "sh"}},
     "line in a value": {"backup": S3 | {"AWS_REGION": "a\nPYTHONPATH=/mnt/b"}},
     "line in a name": {"server_variables": {"ETCD_A=\nPYTHONPATH": "/mnt/b"}},
     "modules for the server": {"server_variables": {"PYTHONPATH": "/mnt/b"}},

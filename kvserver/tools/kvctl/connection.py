@@ -45,6 +45,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import FORMATS, Output
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvctl.advice import advice_for
+from kvserver.tools.kvctl.machine_defaults import require_readable_defaults
 
 KEEPALIVE_SECONDS_MIN = 10.0
 """The shortest keepalive ping interval that a gRPC client allows (spec/wire-api.md §3.3)."""
@@ -330,6 +331,8 @@ def endpoint_texts(settings: CtlSettings) -> list[str]:
     if not settings.discovery_srv:
         if not settings.endpoints:
             raise CommandFailed("--endpoints is empty; a cluster needs at least one endpoint")
+        if "endpoints" not in settings.given:
+            require_readable_defaults()
         return list(settings.endpoints)
     from kvserver.discovery.srv import SystemDns, client_endpoints  # slow to import
 

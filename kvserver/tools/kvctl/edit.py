@@ -20,6 +20,7 @@ from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, call_errors, ctl_command
+from kvserver.tools.kvctl.machine_defaults import caller_environment
 
 
 @ctl_command(
@@ -98,7 +99,7 @@ def run_editor(path: str, before: bytes, value_format: str) -> bytes:
         # Ignore Ctrl-C while the editor runs, because the editor handles it.
         previous_handler = signal.signal(signal.SIGINT, lambda *_: None)
         try:
-            code = subprocess.run([*editor, path], check=False).returncode
+            code = subprocess.run([*editor, path], env=caller_environment(), check=False).returncode
         except OSError as error:
             raise CommandFailed(f"{editor[0]}: {os_reason(error)}") from None
         finally:

@@ -19,9 +19,10 @@ from kvserver.tools.cli.arguments import (
     run,
     version_command,
 )
-from kvserver.tools.cli.environment_files import KVCTL_DEFAULTS, parse_variables
+from kvserver.tools.cli.environment_files import KVCTL_DEFAULTS
 from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvctl.connection import OPTIONS, CtlGroup, CtlSettings
+from kvserver.tools.kvctl.machine_defaults import use_machine_defaults
 
 SECTIONS: dict[str, dict[str, str | click.Command]] = {
     "Keys": {
@@ -140,20 +141,9 @@ def run_kvctl(arguments: Sequence[str]) -> int:
     return run(kvctl, "kvctl", arguments, CtlSettings(), advice_for)
 
 
-def _use_machine_defaults() -> None:
-    """Set missing environment variables from the file `KVCTL_DEFAULTS`, if it is readable. `keydeck
-    init` and `join` write that file, so that root can run kvctl without options."""
-    if os.access(KVCTL_DEFAULTS, os.R_OK):
-        with open(KVCTL_DEFAULTS) as file:
-            for name, value in parse_variables(file.read()).items():
-                os.environ.setdefault(name, value)
-
-
 def main() -> NoReturn:
     prepare_process()
-    _use_machine_defaults()
-    # Reduce gRPC's logging, because by default it logs each failed TLS handshake.
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    use_machine_defaults()
     try:
         code = run_kvctl(sys.argv[1:])
     except SystemExit as exit_request:

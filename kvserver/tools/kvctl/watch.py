@@ -40,6 +40,7 @@ from kvserver.tools.kvctl.connection import (
     print_advice,
 )
 from kvserver.tools.kvctl.keys import key_range, kv_lines, split_words
+from kvserver.tools.kvctl.machine_defaults import caller_environment
 
 BAD_ARGUMENT_COUNT = "bad number of arguments"
 COMPACTED_MESSAGE = f"etcdserver: mvcc: {COMPACTED}"
@@ -217,7 +218,7 @@ def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
         code = subprocess.run(
             program,
             stdin=subprocess.DEVNULL,
-            env=os.environ | environment,
+            env=caller_environment() | environment,
             close_fds=False,
             check=False,
         ).returncode

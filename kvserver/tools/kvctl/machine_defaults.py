@@ -1,0 +1,38 @@
+"""The defaults that `keydeck init` and `join` write, so that root can run kvctl without options.
+
+They become environment variables of kvctl. Other machines can change some of them, and they include
+credentials, so programs that kvctl starts for the user don't get them."""
+
+from __future__ import annotations
+
+import os
+
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.cli.environment_files import KVCTL_DEFAULTS, parse_variables
+
+_added_names: set[str] = set()
+
+
+def use_machine_defaults() -> None:
+    """Set missing environment variables from the file `KVCTL_DEFAULTS`, if it is readable."""
+    defaults = {"GRPC_VERBOSITY": "ERROR"}  # by default, gRPC logs each failed TLS handshake
+    if os.access(KVCTL_DEFAULTS, os.R_OK):
+        with open(KVCTL_DEFAULTS) as file:
+            defaults |= parse_variables(file.read())
+    for name in defaults.keys() - os.environ.keys():
+        os.environ[name] = defaults[name]
+        _added_names.add(name)
+
+
+def caller_environment() -> dict[str, str]:
+    """Return the environment without the variables that `use_machine_defaults` has added."""
+    return {name: value for name, value in os.environ.items() if name not in _added_names}
+
+
+def require_readable_defaults() -> None:
+    """Raise `CommandFailed` if this machine has defaults that this account can't read."""
+    if os.path.exists(KVCTL_DEFAULTS) and not os.access(KVCTL_DEFAULTS, os.R_OK):
+        raise CommandFailed(
+            f"this account has no permission to read {KVCTL_DEFAULTS}, which names this machine's "
+            "cluster: run the command with sudo, or choose a cluster with --endpoints"
+        )
