@@ -83,3 +83,10 @@ def test_fatal_error_of_the_server_names_a_guide(tmp_path: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     last = json.loads(done.stderr.splitlines()[-1])
     assert last["guide"] == "kvctl guide recovery a-member-doesnt-start"
+
+
+def test_guides_and_alerts_link_only_to_installed_sections() -> None:
+    installed = {path.resolve() for path in guides.topics().values()}
+    for page in (guides.DIRECTORY / "alerts.md", *guides.DIRECTORY.glob("guides/*.md")):
+        for target in re.findall(r"\]\(([^:)]+\.md)#", page.read_text()):
+            assert (page.parent / target).resolve() in installed, f"{page.name} links to {target}"

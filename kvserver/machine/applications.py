@@ -219,7 +219,8 @@ def _refuse_shared_directory(directory: Path) -> None:
         # In a sticky directory such as /tmp, an account can replace only its own entries.
         is_sticky_parent = path != target and status.st_mode & stat.S_ISVTX
         if status.st_uid not in trusted_owners or (is_shared and not is_sticky_parent):
-            raise CommandFailed(f"another account can change {path}: {OTHER_DIRECTORY}")
+            access = f"owner {status.st_uid}, permissions {stat.filemode(status.st_mode)}"
+            raise CommandFailed(f"another account can change {path} ({access}): {OTHER_DIRECTORY}")
 
 
 def _refuse_other_files(machine: Machine, client: Client, app: Application, is_new: bool) -> None:

@@ -48,7 +48,8 @@ class System:
         for path in (PROGRAMS, Path(sys.executable), Path(__file__)):
             if problem := self.why_hidden(path):
                 raise CommandFailed(
-                    f"{problem}: install Keydeck in /opt/keydeck, with the system's Python"
+                    f"{problem}: install Keydeck in /opt/keydeck, with the system's Python, and "
+                    "run `chmod -R a+rX /opt/keydeck`"
                 )
 
     def is_root(self) -> bool:
@@ -57,9 +58,11 @@ class System:
     def why_hidden(self, path: Path) -> str:
         """Return why the services can't reach `path`, or "" if they can."""
         for parent in path.resolve().parents:
-            is_private = parent.exists() and not parent.stat().st_mode & stat.S_IXOTH
-            if is_private or str(parent) in HIDDEN_DIRECTORIES:
-                return f"Keydeck's services can't use {path}, because it is in {parent}"
+            problem = f"Keydeck's services can't use {path}, because"
+            if parent.exists() and not parent.stat().st_mode & stat.S_IXOTH:
+                return f"{problem} other users have no permission to enter {parent}"
+            if str(parent) in HIDDEN_DIRECTORIES:
+                return f"{problem} it is in {parent}"
         return ""
 
     def now(self) -> float:

@@ -28,11 +28,11 @@ def _run(line: str) -> None:
 class Site:
     """The network, the shared storage, and the image from which machines start."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, files: Path | None = None) -> None:
         require_root("containers")
         self.directory = directory
         self.network = f"keydeck-{os.getpid()}"
-        self.layers = [debian_files()]
+        self.layers = [files or debian_files()]
         self.machines: dict[int, Container] = {}
         self.storage = directory / "storage"
         self.storage.mkdir()

@@ -25,7 +25,6 @@ from kvserver.tools.kvctl.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ETCD, wait_until
-from tests.support.programs.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.integration
 
@@ -189,7 +188,8 @@ def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypa
     assert "password for admin" in m2.keydeck("init")
     m2.refuses("leave", "This is the last member")
 
-    recipe = (REPOSITORY / "SECURITY.md").read_text().partition("### Replace the CAs")[2]
+    sections = guides.sections(guides.topics()["production"])
+    [recipe] = [section.text for section in sections if section.anchor == "replace-the-cas"]
     recipe = recipe.replace("10.0.0.1", m2.address).replace("/mnt/backup", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     with m2.client() as client, open("data.db", "wb") as file:

@@ -50,6 +50,7 @@ def install_programs(tier: Tier) -> None:
         tools.coredns_programs()
         tools.compose_programs()
         tools.debian_files()
+        tools.debian_13_files()
         tools.newest_patroni()
         tools.newest_python()
     installed_programs()

@@ -94,13 +94,27 @@ def _build_wheel(files: list[Path], work: Path) -> Path:
 
     if not can_compile():
         missing("gcc and Python's headers", "install the packages gcc, libc6-dev and python3-dev")
+    _copy(files, work)
+    run(sys.executable, "-m", "kvserver.tools.compile", "--quick", directory=work)
+    modules = run(sys.executable, "-c", PRINT_COMPILED_DIRECTORY, directory=work).strip()
+    shutil.copytree(modules, work / "build" / "lib")
+    return _pack(work)
+
+
+def source_wheel(work: Path) -> Path:
+    """Build a wheel without compiled modules, for any Python, in the directory `work`."""
+    _copy(list(_wheel_sources()), work)
+    return _pack(work)
+
+
+def _copy(files: list[Path], work: Path) -> None:
     for file in files:
         copy = work / file.relative_to(REPOSITORY)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
-    run(sys.executable, "-m", "kvserver.tools.compile", "--quick", directory=work)
-    modules = run(sys.executable, "-c", PRINT_COMPILED_DIRECTORY, directory=work).strip()
-    shutil.copytree(modules, work / "build" / "lib")
+
+
+def _pack(work: Path) -> Path:
     options = ("--no-deps", "--no-build-isolation", "--wheel-dir=dist")
     run(
         sys.executable,

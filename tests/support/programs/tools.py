@@ -133,6 +133,18 @@ def debian_files() -> Path:
     return _installed("debian-12-services", Tier.SYSTEM, install)
 
 
+def debian_13_files() -> Path:
+    """The files of a small Debian 13 machine with systemd, SSH, sudo and make."""
+    packages = "systemd-sysv,dbus,openssh-server,iproute2,python3-venv,ca-certificates,sudo,make"
+
+    def install(target: Path) -> None:
+        options = ["--variant=apt", "--dpkgopt=force-unsafe-io", f"--include={packages}"]
+        command = [system_program("mmdebstrap"), *options, "trixie", target]
+        subprocess.run(command, check=True, capture_output=True, text=True)
+
+    return _installed("debian-13", Tier.SYSTEM, install)
+
+
 def newest_patroni() -> Path:
     """The directory with Patroni's Python package. It runs with the dependencies of Debian's."""
 
