@@ -60,8 +60,10 @@ PYTEST = $(PY) $(if $(COVERAGE),-m slipcover) -m pytest --durations=20 --dist=lo
 PREPARE = KEYDECK_WHEEL="$(abspath $(WHEEL))" $(PY) -m tests.support
 INSTALLED = KEYDECK_WHEEL="$(abspath $(WHEEL))" KEYDECK_PROGRAMS="$(CURDIR)/build/installation/bin"
 
-# COVERAGE=1 lists the lines that no test runs.
+# COVERAGE=1 lists the lines that no test runs. The members' logs don't fit into a /tmp in memory.
+test: export TMPDIR := $(or $(TMPDIR),/var/tmp)
 test: $(STAMP) ## Run the tests that need only Python (about seven minutes)
+	$(if $(ARGS),,@$(PY) -m tests.support.room)
 	$(PYTEST) -n 4 $(ARGS)
 
 test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 30 minutes)
