@@ -1,13 +1,15 @@
 """Checks that a connecting member's IP address matches its certificate (spec/config.md §5 rule 5).
 
-The certificate must contain that IP address, or a DNS name that resolves to it. A wildcard name is
-compared with the reverse lookup of the address. A certificate without any names is accepted."""
+The certificate must contain that IP address, or a DNS name that resolves to it. A name or a
+wildcard may also match the reverse lookup of the address. A certificate without any names is
+accepted."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from contextlib import suppress
+from functools import partial
 
 from kvserver.limits import PEER_LOOKUP_DELAY_SECONDS
 from kvserver.platform.resolver import Resolver
@@ -38,15 +40,16 @@ async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
 async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> bool:
     """Whether one of `names` resolves to the address `remote`.
 
-    Names are tried in order, wildcards last. If a lookup is slow, the next lookup starts in
+    Names are tried in order, the reverse lookup last. If a lookup is slow, the next starts in
     parallel. A certificate that all members share can name a member that is down, and that lookup
     must not delay the remaining names."""
-    waiting = sorted(names, key=lambda name: name.startswith("*."))
+    waiting = [partial(_has_address, name) for name in names if not name.startswith("*.")]
+    waiting.append(partial(_matches_reverse_lookup, names))
     running: set[asyncio.Task[bool]] = set()
     try:
         while waiting or running:
             if waiting:
-                running.add(asyncio.create_task(_matches(remote, waiting.pop(0), resolver)))
+                running.add(asyncio.create_task(waiting.pop(0)(remote, resolver)))
             done, running = await asyncio.wait(
                 running, timeout=PEER_LOOKUP_DELAY_SECONDS, return_when=asyncio.FIRST_COMPLETED
             )
@@ -58,13 +61,18 @@ async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> boo
             task.cancel()
 
 
-async def _matches(remote: str, name: str, resolver: Resolver) -> bool:
+async def _has_address(name: str, remote: str, resolver: Resolver) -> bool:
     with suppress(OSError):
-        if name.startswith("*."):
-            # As in etcd, `*` covers any number of labels here. For example, the name of a pod
-            # behind a Service is `pod.service.ns.svc`, and its certificate has `*.ns.svc`.
-            suffix = name[1:].lower().rstrip(".")
-            hosts = await resolver.names_of(remote)
-            return bool(suffix) and any(host.lower().rstrip(".").endswith(suffix) for host in hosts)
         return parse_address(remote) in map(parse_address, await resolver.addresses_of(name))
+    return False
+
+
+async def _matches_reverse_lookup(names: list[str], remote: str, resolver: Resolver) -> bool:
+    """As in etcd, `*` covers any number of labels here. For example, the name of a pod behind a
+    Service is `pod.service.ns.svc`, and its certificate has `*.ns.svc`."""
+    names = [name.lower().rstrip(".") for name in names]
+    suffixes = tuple(name[1:] for name in names if name.startswith("*."))
+    with suppress(OSError):
+        hosts = [host.lower().rstrip(".") for host in await resolver.names_of(remote)]
+        return any(host in names or host.endswith(suffixes) for host in hosts)
     return False

@@ -270,7 +270,8 @@ async def test_peer_certificate_must_list_the_peers_ip_or_a_name_that_resolves_t
 async def test_wildcard_matches_several_labels_in_the_reverse_lookup_of_a_peer() -> None:
     dns = FakeResolver({}, {"10.0.0.1": ["pod.m0.ns.svc."]})
     await check_origin(leaf(("DNS", "*.ns.svc")), "10.0.0.1", dns)
-    for name in ("*.s.svc", "*.pod.m0.ns.svc", "*.m0.ns", "*."):
+    await check_origin(leaf(("DNS", "pod.m0.ns.svc")), "10.0.0.1", dns)
+    for name in ("*.s.svc", "*.pod.m0.ns.svc", "*.m0.ns", "*.", "m0.ns.svc"):
         with pytest.raises(TlsRefused):
             await check_origin(leaf(("DNS", name)), "10.0.0.1", dns)
 

@@ -140,7 +140,7 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     record = MemberRecord(0, 0)
     end = None
     if not holds_etcd_database(fs, layout):
-        has_format(fs, layout)  # raises an error if the format is unsupported
+        has_format(fs, layout)  # raises an error if the format file is unusable
         record = read_record(fs, layout.member) or record
         end = read_end(fs, layout.member)
     refuse_wrong_wal_dir(fs, layout, record)
