@@ -38,7 +38,17 @@ class HttpAccessControl:
         self._origins = None if not origins or ANY in origins else frozenset(origins)
         self._hosts = None if not hosts or ANY in hosts else frozenset(hosts)
 
-    def host_refusal(self, request: HttpRequest) -> HttpResponse | None:
+    def refusal(self, request: HttpRequest) -> HttpResponse | None:
+        """Return an error response if a request must be rejected whatever its path, otherwise
+        None."""
+        # A browser presents its certificate for any page, so --cors makes no exception.
+        is_browser = any(name in request.headers for name in BROWSER_HEADERS)
+        if self._gateway_cert_auth and is_browser and request.remote.certificate:
+            self._log_refusal(request, BROWSER_REFUSAL)
+            return responses.refusal(Code.PERMISSION_DENIED, BROWSER_REFUSAL)
+        return self._host_refusal(request)
+
+    def _host_refusal(self, request: HttpRequest) -> HttpResponse | None:
         """Return an error response if the request doesn't use TLS and its host isn't allowed,
         otherwise None. This prevents DNS rebinding."""
         if self._hosts is None or request.remote.is_tls:
@@ -80,13 +90,8 @@ class HttpAccessControl:
         return None
 
     def _certificate_refusal(self, request: HttpRequest) -> HttpResponse | None:
-        remote = request.remote
-        if self._gateway_cert_auth:
-            # A browser presents its certificate for any page, so --cors makes no exception.
-            if remote.certificate and any(name in request.headers for name in BROWSER_HEADERS):
-                self._log_refusal(request, BROWSER_REFUSAL)
-                return responses.refusal(Code.PERMISSION_DENIED, BROWSER_REFUSAL)
-        elif text := self._access.gateway_refusal(remote.common_name):
+        text = self._access.gateway_refusal(request.remote.common_name)
+        if text and not self._gateway_cert_auth:
             self._log_refusal(request, "a certificate with a common name needs --gateway-cert-auth")
             return text_response(400, text)
         return None

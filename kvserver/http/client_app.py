@@ -46,13 +46,13 @@ class ClientApp:
         path = _normalized_path(request.path)
         if self._gateway is None or not path.startswith(PREFIX):
             return HttpResponse(404, body=b"404 page not found\n")
-        refusal = self._access_control.host_refusal(request)
+        refusal = self._access_control.refusal(request)
         if refusal is not None:
             return refusal
         return self._access_control.caller_refusal(request)
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
-        refusal = self._access_control.host_refusal(request)
+        refusal = self._access_control.refusal(request)
         if refusal is not None:
             return refusal
         response = await self._answer(request)

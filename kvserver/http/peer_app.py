@@ -40,7 +40,7 @@ from kvserver.rpc.peers.peer_hashes import (
 )
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.transport import HttpRequest, HttpResponse
-from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, text_response
+from kvserver.transport.http_message import BROWSER_HEADERS, JSON_HEADERS, NOT_FOUND, text_response
 
 PROTOBUF = {"Content-Type": "application/protobuf"}
 ID_DIGITS_MAX = 20
@@ -97,6 +97,8 @@ class PeerApp:
         }
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
+        if any(name in request.headers for name in BROWSER_HEADERS):
+            return text_response(403, "the peer port doesn't serve web pages")
         redirect = redirect_to_canonical_path(request)
         if redirect is not None:
             return redirect

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -198,3 +199,12 @@ def test_grpc_timeout_header_is_parsed(text: str, seconds: float | None) -> None
 def test_invalid_grpc_timeout_header_is_rejected(text: str) -> None:
     with pytest.raises(Exception, match=f"invalid grpc-timeout: {text}"):
         timeout_of(request(grpc_timeout=text))
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/debug/vars", "/v3/kv/put"])
+async def test_web_page_cannot_use_a_certificate_at_any_path(path: str) -> None:
+    control = HttpAccessControl(FakeAccess(None), (), (), NULL_LOGGER, gateway_cert_auth=True)
+    subject = ClientApp(control, FakeGateway(), plain)
+    remote = SimpleNamespace(certificate={"subject": ()}, common_name="root", host="10.0.0.9")
+    assert (await ask(subject, PAGE | JSON, path, remote=remote)).status == 403
+    assert (await ask(subject, JSON, path, remote=remote)).status != 403

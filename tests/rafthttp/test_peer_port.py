@@ -211,3 +211,9 @@ async def test_newly_added_member_can_open_raft_streams(port: Port) -> None:
 
 def second_headers(identity: Identity, port: Port) -> dict[str, str]:
     return identity.request_headers(port.member_id)
+
+
+async def test_web_page_is_rejected(port: Port) -> None:
+    for path in ("/members/promote/1", "/raft"):
+        status, _ = await port.status_and_text("POST", path, b"", Origin="https://evil.example")
+        assert status == 403
