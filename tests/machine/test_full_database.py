@@ -22,7 +22,7 @@ from tests.support.chaos.disks import unmount
 pytestmark = pytest.mark.system("first-year")
 
 QUOTA_BYTES = int(os.environ.get("KEYDECK_TEST_QUOTA_MIB", "512")) * 2**20
-DATA_DISK_BYTES = 4 * QUOTA_BYTES + 10**9
+DATA_DISK_BYTES = 5 * QUOTA_BYTES + 10**9
 VAR_TMP_BYTES = 2 * QUOTA_BYTES + 200 * 10**6
 MEMORY_KIB = 400 * 1024
 KEYS = int(0.9 * QUOTA_BYTES) // (20 * 49_152) * 20
@@ -83,6 +83,8 @@ def test_recovery_fits_a_small_machine(tmp_path: Path) -> None:
         m1 = small_machine(site, 1, VAR_TMP_BYTES, mounts)
         m2 = small_machine(site, 2, 16 * 2**20, mounts)
         m1.run("keydeck init 10.0.0.1")
+        m1.run(f"echo ETCD_QUOTA_BACKEND_BYTES={QUOTA_BYTES} >> /etc/keydeck/server.env")
+        m1.run("systemctl restart keydeck")
         m1.run(FILL)
         m1.run(f"keydeck init --backup {BACKUP}; kvctl put /last write")
         wait_for_backup(site.storage / "keydeck")
