@@ -212,6 +212,11 @@
   addEventListener("pagehide", allowResend);
   globalThis.navigation?.addEventListener("navigateerror", allowResend);
 
+  // Browsers don't store our pages, so Back and Reload would have to send a form again to show its
+  // response. Replacing the history entry turns it into a GET, and drops the form's data.
+  const { reloadPath } = document.documentElement.dataset;
+  if (reloadPath) history.replaceState(null, "", reloadPath);
+
   // --- time zone: the server formats all times, in the zone that these cookies name --------------
   function setCookie(name, value) {
     // biome-ignore lint/suspicious/noDocumentCookie: the Cookie Store API needs HTTPS
@@ -222,7 +227,7 @@
     const button = event.target.closest?.("[data-utc]");
     if (!button) return;
     setCookie("keydeck_utc", button.dataset.utc);
-    // Reloading the response to a form would send the form again.
+    // Reloading would discard the response to a form, such as a generated password.
     if ("reloads" in button.dataset) location.reload();
     else button.closest("details").open = false;
   });

@@ -40,6 +40,7 @@ from console.cluster_api.read_slots import read_slot
 from console.domain.roles import Role
 from console.domain.values import masking
 from console.models import Account, Cluster
+from console.web.redirects import reload_path
 from console.web.revision_field import redirect_from_time
 from console.web.visibility import sees_all_results
 
@@ -160,7 +161,8 @@ def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpRespo
         if request.headers.get("HX-Request"):
             # Reload instead of redirecting, or htmx would insert the login page into this page.
             return HttpResponse(status=401, headers={"HX-Refresh": "true"})
-        return redirect_to_login(request.get_full_path())
+        is_form = request.method == "POST"
+        return redirect_to_login(reload_path(request) if is_form else request.get_full_path())
     if account.must_change_password and not rule.before_password_change:
         return redirect("password")
     if rule.who is Who.CONSOLE_ADMIN and not account.is_admin:

@@ -13,6 +13,7 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.web.help import guide_of, help_of
 from console.web.key_urls import query_url
+from console.web.redirects import reload_path
 
 THEMES = ("system", "light", "dark")
 THEME_COOKIE = "keydeck_theme"
@@ -82,6 +83,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
         "help": help_of(match.url_name or "", match.func.__module__) if match else (),
         "guide_url": guide_of(match.url_name or "", match.func.__module__) if match else "",
         "sso_name": settings.OIDC_NAME if settings.OIDC_ISSUER else "",
+        "reload_path": reload_path(request) if request.method == "POST" else "",
     }
     account = getattr(request, "user", None)
     if not isinstance(account, Account):

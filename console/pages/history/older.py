@@ -25,13 +25,15 @@ class OlderSearch:
 
     `unread` is the newest revision that hasn't been searched yet. `percent` is the progress: how
     much of the history is newer than `unread`. `fields` are the query parameters of the next
-    request."""
+    request. `is_paging` means that the next request replaces listed changes with older ones. Only
+    then does the browser's address keep the position; otherwise Reload would miss new changes."""
 
     unread: int
     percent: int
     fields: Pairs
     cancel_url: str
     is_running: bool
+    is_paging: bool
     delays_writes: bool
 
 
@@ -83,5 +85,6 @@ def older_search(
         fields=[*fields, ("older", str(size))],
         cancel_url=pairs_url(request.path, fields if is_running else query_pairs(request, "older")),
         is_running=is_running,
+        is_paging=has_found,
         delays_writes=delays_writes,
     )

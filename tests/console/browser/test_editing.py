@@ -68,3 +68,33 @@ def test_typing_over_highlighted_text_causes_no_error(tab: Visit, served_store: 
     tab.press("Control+a", "x", "y")
     expect(tab.page.locator(".cm-content")).to_have_text("xy")
     tab.assert_no_errors()
+
+
+def test_reload_of_the_review_and_back_after_save_open_the_editor(tab: Visit, served_store) -> None:
+    page = tab.page
+    served_store.put(b"/back/key", b"old")
+    tab.open("/c/local/key/edit?key=/back/key")
+    tab.write_value("new")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Review change").click()
+    page.reload()
+    expect(page.locator(".cm-content")).to_have_text("new")
+    page.get_by_role("button", name="Review change").click()
+    page.get_by_role("button", name="Save", exact=True).click()
+    expect_success(page, "/back/key")
+    tab.settle()
+    page.go_back()
+    expect(page.locator(".cm-content")).to_have_text("new")
+    assert served_store.get(b"/back/key").version == 2
+
+
+def test_back_to_a_rejected_form_restores_its_draft(tab: Visit) -> None:
+    tab.open("/c/local/keys/new?key=/back/rejected.json")
+    tab.write_value("not JSON")
+    with tab.page.expect_navigation():
+        tab.page.get_by_role("button", name="Create key").click()
+    expect(tab.page.get_by_role("button", name="Save anyway")).to_be_visible()
+    tab.open("/alerts")
+    assert tab.page.go_back().request.method == "GET"
+    expect(tab.page.locator(".cm-content")).to_have_text("not JSON")
+    tab.ignore_errors("422")

@@ -298,3 +298,25 @@ def test_form_is_sent_again_only_after_loading_was_stopped(tab: Visit) -> None:
         }"""
     )
     assert were_sent == [True, False, True]
+
+
+def test_back_and_reload_neither_show_nor_replace_a_temporary_password(tab: Visit) -> None:
+    page = tab.page
+    password = page.locator("#password-once")
+    tab.open("/accounts/new")
+    page.locator("[name=username]").fill("forgetful")
+    page.keyboard.press("Enter")
+    page.get_by_role("link", name="Done").click()
+    expect(page.locator("h1")).to_have_text("Accounts")
+    assert page.go_back().request.method == "GET"
+    expect(password).to_have_count(0)
+
+    page.go_forward()
+    page.get_by_role("link", name="forgetful").click()
+    page.locator("main form[action$='/password'] button").click()
+    expect(password).to_be_visible()
+    tab.settle()
+    response = page.reload()
+    assert (response.request.method, response.status) == ("GET", 200)
+    assert response.headers["cache-control"] == "no-store"
+    expect(password).to_have_count(0)

@@ -33,3 +33,8 @@ def test_credentials_are_deleted_with_their_session(key: str) -> None:
     assert EtcdSignIn.objects.exists()
     session_of(key).flush()
     assert not EtcdSignIn.objects.exists()
+
+
+def test_sign_in_after_a_form_without_a_page_returns_to_the_referring_page(client, db) -> None:
+    response = client.post("/accounts/1/password", headers={"Referer": "http://host/accounts/1"})
+    assert response.url == "/login?next=/accounts/1"

@@ -116,6 +116,7 @@ def test_search_continues_until_it_finds_a_change_or_is_cancelled(
     monkeypatch.setattr("console.cluster_api.timeline.SEARCH_SECONDS", -1)
     monkeypatch.setattr("kvserver.admin.history.changes.GROWTH_MAX", 1)
     page = search(as_viewer, as_viewer.get("/c/one/history", {"prefix": show(prefix + b"gone")}))
+    assert select(page, "form.costly")[0]["hx-replace-url"] == "false"  # Reload starts again
     [cancel] = select(page, "[data-state=searching] a")
     assert "searching" not in states(as_viewer.get(cancel["href"]))
     page = search(as_viewer, page)
@@ -131,6 +132,7 @@ def test_revisions_of_a_large_import_are_not_recent(as_viewer, store, prefix, mo
     page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
     assert revisions(page.text) == [later] and "older" in states(page)
     assert "Much data was written or deleted" in page.text
+    assert select(page, "form.costly")[0]["hx-replace-url"] == "true"  # the button turns the page
 
 
 def test_older_page_without_changes_does_not_deny_the_newer_ones(as_viewer, store, prefix) -> None:
