@@ -26,8 +26,8 @@ AREAS: dict[str, tuple[str, ...]] = {
         "ten seconds while it runs, and says if it can't tell the exact one.",
     ),
     "watch": (
-        "Changes as they happen, newest first, in the ranges listed at the top. Click a row to "
-        "compare the old and the new value.",
+        "Changes as they happen, newest first, in the ranges listed at the top. Click a key to "
+        "compare the old and the new value in a new tab.",
         "After a lost connection, the watch continues where it stopped. If the cluster has "
         "compacted the changes in between, a row says so. If changes arrive too fast to display, "
         "a notice above the list links to them. The export includes them, and isn't filtered by "

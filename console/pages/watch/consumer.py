@@ -15,7 +15,7 @@ import json
 import time
 from collections import Counter
 from contextlib import suppress
-from typing import ClassVar, cast
+from typing import ClassVar
 
 from channels.db import database_sync_to_async
 from django.http import HttpRequest, QueryDict
@@ -24,9 +24,7 @@ from console.audit_log import reveal
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.feed import EventBatch, Feed
 from console.domain.history.cursors import Position, unpack
-from console.domain.roles import Role
 from console.domain.values import masking
-from console.models import Account
 from console.pages.watch.context import (
     ROWS_MAX,
     Counts,
@@ -172,14 +170,10 @@ class WatchConsumer(LiveConsumer):
 
     def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> str:
         """Render new rows. If a secret in them is masked, add a bar that offers to show it."""
-        role = cast(Account, request.user).role_on(self.cluster)
-        may_edit = role is not None and role >= Role.EDITOR and not self.cluster.is_read_only
         with masking.request_scope():
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
-            html, dropped = rows_html(
-                self.cluster, scope, batch, self._live_from, may_edit=may_edit
-            )
+            html, dropped = rows_html(self.cluster, scope, batch, self._live_from)
             if batch.left_out.events:
                 dropped += [batch.left_out.first, batch.left_out.last]
             if dropped:

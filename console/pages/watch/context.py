@@ -92,7 +92,7 @@ def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
 
 
 def rows_html(
-    cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int, *, may_edit: bool
+    cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int
 ) -> tuple[str, list[int]]:
     """Render a batch of watch events as HTML rows for the top of the event list. Also return the
     revisions whose rows didn't fit in the message.
@@ -102,10 +102,9 @@ def rows_html(
     change_filter = scope.change_filter
     entries = by_author(cluster, list(entries_of(batch.events)), change_filter.author)
     entries = [entry for entry in entries if not change_filter.changes_only_hidden_fields(entry)]
-    rows = rows_of(cluster, entries[::-1], change_filter)
+    rows = rows_of(cluster, entries[::-1])
     rows = [_with_arrival(row, batch, live_from) for row in rows]
     context = row_context(cluster, scope) | {
-        "may_edit": may_edit,
         "partial_revision": batch.left_out.last,
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,

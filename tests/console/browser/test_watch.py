@@ -70,7 +70,7 @@ def test_watch_events_appear_and_are_exported(tab: Visit, served_store) -> None:
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(2)
     expect(page.locator(ROWS).first).to_contain_text("/live/<u>one")
     expect(page.locator(ROWS).first).to_contain_text("old → new")
-    expect(page.get_by_role("link", name="Restore previous")).to_have_count(2)
+    expect(page.get_by_role("link", name="Restore previous")).to_have_count(0)
     tab.assert_accessible()
     served_store.delete(b"/live/<u>one")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(3)
@@ -189,6 +189,19 @@ def test_paused_watch_page_buffers_new_events(tab: Visit, served_store) -> None:
     tab.assert_accessible()
     page.get_by_role("button", name="Resume").click()
     expect(page.locator(ROWS)).to_have_count(2)
+
+
+def test_opening_a_change_keeps_the_list_and_the_pause(tab: Visit, served_store) -> None:
+    page = tab.page
+    revision = served_store.put(b"/opened/a", b"v")
+    tab.open("/c/local/watch?prefix=/opened/")
+    page.get_by_role("button", name="Pause").click()
+    with page.context.expect_page() as details:
+        page.get_by_role("link", name="/opened/a").click()
+    expect(details.value.locator("h1")).to_have_text(f"Revision {revision}")
+    expect(page.get_by_role("button", name="Resume")).to_be_visible()
+    expect(page.locator(ROWS)).to_have_count(1)
+    expect(page.get_by_role("link", name="Restore previous")).to_have_count(0)
 
 
 def test_page_stays_responsive_with_very_many_events(

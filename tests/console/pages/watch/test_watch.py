@@ -100,11 +100,11 @@ def test_hidden_keys_take_no_place_on_the_watch_page(as_viewer, store, prefix) -
     assert revisions(as_viewer.get(hide["href"]).text) == [edited]
 
 
-def test_watch_page_has_the_rows_of_history(as_editor, store, prefix) -> None:
+def test_watch_page_has_the_rows_of_history(as_viewer, store, prefix) -> None:
     for value in (b"1", b"2"):
         store.put_all({prefix + b"a": b"same", prefix + b"b": value})
-    history = as_editor.get("/c/one/history", {"prefix": show(prefix)})
-    watch = page(as_editor, prefix=show(prefix))
+    history = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
+    watch = page(as_viewer, prefix=show(prefix))
     assert texts(watch, ".timeline > li") == texts(history, ".timeline > li")
 
 
