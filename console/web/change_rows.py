@@ -32,7 +32,7 @@ A page that has PAGE_ROWS_MIN rows therefore ends at this size."""
 @dataclass(frozen=True)
 class Row:
     """What one revision did (`entry`), and its time and author (`change`). `restore_url` opens the
-    preview that undoes it."""
+    page that undoes it."""
 
     entry: TimelineEntry
     change: Change

@@ -16,8 +16,8 @@ AREAS: dict[str, tuple[str, ...]] = {
     "history": (
         "Every write gets a revision number. You can view, compare and restore old versions until "
         "they are compacted.",
-        "A row is one revision. Restore previous undoes it after a preview, and leaves keys alone "
-        "that have changed again. To find a rare change of a busy key, show only that key and "
+        "A row is one revision. Restore previous undoes it after you confirm, and warns if a key "
+        "has changed again. To find a rare change of a busy key, show only that key and "
         "hide the fields that change all the time.",
         "The list next to the log counts the recent changes by folder or key. Click a name to show "
         "only its changes, or hide it.",

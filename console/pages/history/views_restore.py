@@ -17,11 +17,15 @@ from console.pages.keys.writes import put_key, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt
 from console.web.key_urls import key_of, key_url, number_of
+from console.web.redirects import referring_path
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def restore_key(request: WriteRequest) -> HttpResponse:
-    """Preview the restore of a key's old version; on POST, write it and offer an undo."""
+    """Preview the restore of a key's old version; on POST, write it and offer an undo.
+
+    The URL parameter `rev` is the revision to restore. `undoes` is the revision that the user has
+    chosen to undo in History, if any."""
     name = key_of(request)
     revision = number_of(request.GET.get("rev", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
@@ -43,6 +47,14 @@ def _render_preview(
     attempt failed because the key had changed; it is the mod_revision that the attempt expected."""
     current, newest = request.reader.key(old.key)
     lease = lease_of(request, old)
+    undone_revision = number_of(request.GET.get("undoes", ""))
+    has_later_changes = False
+    cancel_url = key_url(request.cluster, old.key, "key_history")
+    if undone_revision:
+        undone, _ = request.reader.version(old.key, undone_revision)
+        has_later_changes = undone != current
+        if request.method == "GET":
+            cancel_url = referring_path(request) or cancel_url
     context = {
         **page,
         "old": old,
@@ -52,6 +64,9 @@ def _render_preview(
         "is_same": current is not None and current.value == old.value,
         "old_lease": lease if _may_attach(lease, current) else None,
         "conflict": conflict,
+        "undone_revision": undone_revision,
+        "has_later_changes": has_later_changes,
+        "cancel_url": cancel_url,
     }
     return render(request, "history/restore.html", context, status=200 if conflict is None else 409)
 

@@ -11,14 +11,16 @@ from typing import Any
 
 from django import forms
 from django.http import HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
 from django.utils.timezone import now
 
 from console.audit_log import note
 from console.cluster_api import ClusterError, Compacted, Reader, continuous_backup, snapshots
+from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
+from console.domain.paging import EVERYTHING
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan
@@ -41,14 +43,15 @@ from console.pages.transfer.forms import (
 from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
 from console.web.change_filter import ChangeFilter
-from console.web.errors import form_again, sentence
+from console.web.errors import attempt, form_again, sentence
 from console.web.forms import Form
-from console.web.key_urls import InvalidInput, number_of, page_url
+from console.web.key_urls import InvalidInput, key_url, number_of, page_url
+from console.web.layout import page_context
 from console.web.revision_field import look_up, time_of
 from console.web.uploads import receive_piece
 from kvserver.admin.values.key_files import KeyFileError, encode_entry
 from kvserver.backup import Moment, time_text
-from kvserver.client.key_ranges import prefix_range
+from kvserver.client.key_ranges import after, one_key, prefix_range
 from kvserver.errors import BackupError
 
 TEMPLATE = "transfer/form.html"
@@ -139,9 +142,16 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.EDITOR)
 def restore_previous(request: ConsoleRequest) -> HttpResponse:
     """Preview undoing one revision, which returns the keys it changed to their previous state. The
-    URL may have History's filter, whose hidden keys are left out."""
+    URL may have History's filter, whose hidden keys are left out. The edit or deletion of one key
+    needs no preview, and leads to that key's restore page."""
     given = UndoRevisionForm(request, request.GET).cleaned_or_raise()
-    title = f"Restore keys to before revision {given['revision']}"
+    key = given["start"]
+    revision = given["revision"]
+    with attempt(f"Reading revision {revision}", **page_context("history")):
+        if given["end"] == after(key) and _is_edit_or_deletion(request.reader, key, revision):
+            url = key_url(request.cluster, key, "restore_key", rev=revision - 1, undoes=revision)
+            return redirect(url)
+    title = f"Restore keys to before revision {revision}"
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
     change_filter = ChangeFilter.of(request.GET)
     arguments["hidden_keys"] = [show(key) for key in change_filter.hidden_keys]
@@ -151,6 +161,20 @@ def restore_previous(request: ConsoleRequest) -> HttpResponse:
     return open_preview(
         request, PlanFacts(Job.Kind.RESTORE, title, "before_revision", arguments, folder)
     )
+
+
+def _is_edit_or_deletion(reader: Reader, key: bytes, revision: int) -> bool:
+    """Whether `revision` edited or deleted `key`, as opposed to creating or moving it.
+
+    History's filter can hide the other half of a move, and replaying the revision is expensive on
+    etcd. So this counts all keys: a deletion that doesn't lower the count may be a move, and so may
+    an edit that does."""
+    reader = within_own_ranges(reader)
+    if not reader.count(one_key(key), revision - 1):
+        return False
+    is_deleted = not reader.count(one_key(key), revision)
+    has_fewer_keys = reader.count(EVERYTHING, revision) < reader.count(EVERYTHING, revision - 1)
+    return is_deleted == has_fewer_keys
 
 
 @allow(Role.EDITOR, "GET", "POST")

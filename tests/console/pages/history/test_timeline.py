@@ -331,6 +331,35 @@ def test_restore_previous_undoes_one_request_and_can_be_undone(as_editor, store,
     assert values(store, prefix, b"abcd") == [b"new", b"latest", b"made", None]
 
 
+@pytest.mark.parametrize(
+    "writes", [["put"], ["delete"], ["put", "put"], ["put", "delete"], ["delete", "put"]], ids=str
+)
+def test_restore_previous_of_one_key_replays_nothing_and_warns_of_later_changes(
+    as_editor, store, prefix, monkeypatch, writes
+) -> None:
+    store.put(prefix, b"old")
+    for write in writes:
+        send(store, Put(prefix, b"new") if write == "put" else Delete(prefix))
+    link = restore_links(history(as_editor, prefix))[-2]
+    monkeypatch.delattr(WatchStream, "create")
+    address = as_editor.get(link).url
+    assert address.startswith("/c/one/key/restore?")
+    question = as_editor.get(address)
+    assert ("changed" in states(question)) == (len(writes) > 1)
+    fields = {field["name"]: field["value"] for field in select(question, ".confirm input")}
+    as_editor.post(address, fields)
+    assert store.get(prefix).value == b"old"
+
+
+@pytest.mark.parametrize("shown", [b"old", b"replaced"])
+def test_restore_previous_of_half_a_move_opens_the_preview(as_editor, store, prefix, shown) -> None:
+    store.put_all({prefix + b"old": b"v", prefix + b"replaced": b"other"})
+    target = b"new" if shown == b"old" else shown
+    send(store, Put(prefix + target, b"v"), Delete(prefix + b"old"))
+    link = restore_links(history(as_editor, prefix + shown))[0]
+    assert effect(as_editor.get(link, follow=True)) == "Move 1 key"
+
+
 def test_restore_previous_leaves_hidden_keys_alone(as_editor, store, prefix) -> None:
     for value in (b"1", b"2"):
         store.put_all({prefix + name: value for name in (b"a", b"b", b"c")})
