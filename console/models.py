@@ -286,6 +286,9 @@ class GettingStarted(models.Model):
     def of(cls, cluster: Cluster) -> GettingStarted:
         return cls.objects.filter(cluster=cluster).first() or cls(cluster=cluster)
 
+    def shows_checklist(self, role: Role) -> bool:
+        return role >= Role.ADMIN and not self.cluster.is_read_only and not self.is_dismissed
+
 
 class VisitedKey(models.Model):
     """A key that an account opened recently, or a key or prefix that it marked as a favourite.

@@ -13,11 +13,12 @@
 
   // --- show the controls that need JavaScript ----------------------------------------------------
   function reveal(root) {
-    all(
-      "[data-copy], [data-copy-text], [data-dismiss], [data-live], [data-scripted]",
-      root,
-    ).forEach((element) => {
+    all("[data-dismiss], [data-live], [data-scripted]", root).forEach((element) => {
       element.hidden = false;
+    });
+    // Browsers offer the clipboard only over HTTPS and on localhost.
+    all("[data-copy], [data-copy-text]", root).forEach((element) => {
+      element.hidden = !navigator.clipboard;
     });
     all("[data-countdown]", root).forEach((element) => {
       element.dataset.endsAt = Date.now() + Number(element.dataset.countdown) * 1000;

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.client.key_ranges import prefix_range
@@ -36,12 +36,9 @@ def _database_settings(max_connections: int) -> Put:
     )
 
 
-def _heartbeats(beats: range) -> Iterator[Put]:
-    for beat in beats:
-        for number, role in enumerate(("primary", "replica"), start=1):
-            url = f"postgres://192.0.2.3{number}:5432/postgres"
-            state = {"conn_url": url, "role": role, "xlog_location": 67_108_864 + 1536 * beat}
-            yield _put_compact_json(f"postgres/members/pg{number}", state)
+def _database_member(number: int, role: str) -> Put:
+    url = f"postgres://192.0.2.3{number}:5432/postgres"
+    return _put_compact_json(f"postgres/members/pg{number}", {"conn_url": url, "role": role})
 
 
 def _deployment(replicas: int) -> Put:
@@ -70,7 +67,8 @@ def _initial_keys(leases: Sequence[int]) -> tuple[Put, ...]:
         _put(f"locks/db-migration/{lock:x}", "checkout-1", lock),
         _database_settings(100),
         _deployment(3),
-        *_heartbeats(range(1)),
+        _database_member(1, "primary"),
+        _database_member(2, "replica"),
     )
 
 
@@ -78,13 +76,12 @@ def later_changes() -> tuple[Put | Delete, ...]:
     """The writes that give the keys a history."""
     return (
         _payments("prod", 5, 2000),
-        _put("config/prod/flags/new-checkout", "true"),
-        Delete(PREFIX + b"config/prod/banner"),
-        _payments("prod", 5, 1500),
-        _deployment(5),
-        *_heartbeats(range(1, 4)),
         _database_settings(200),
-        *_heartbeats(range(4, 9)),
+        _deployment(5),
+        Delete(PREFIX + b"config/prod/banner"),
+        _put("config/prod/database.yaml", "host: db.prod.example\nport: 5432\npool_size: 40\n"),
+        _payments("prod", 5, 1500),
+        _put("config/prod/flags/new-checkout", "true"),
     )
 
 

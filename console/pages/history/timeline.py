@@ -46,16 +46,23 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     if next_page_revision:
         search.unread = next_page_revision
     authors = {row.change.author for row in rows}
-    address = query_pairs(request, "show", "at", "older")
-    params_without_period = query_pairs(request, "since", "until", "at", "older")
     return {
         **search.context(has_found=bool(rows)),
-        "change_filter": change_filter,
-        "active_filters": active_filters(request.path, address, address),
-        "filter_url": filter_url(request.path, address),
         "rows": rows,
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
+    }
+
+
+def filter_context(request: ConsoleRequest) -> dict[str, Any]:
+    """Return the template context of the filters, which both tabs share."""
+    address = query_pairs(request, "at", "older")
+    filters = query_pairs(request, "show", "at", "older")
+    params_without_period = query_pairs(request, "since", "until", "at", "older")
+    return {
+        "change_filter": ChangeFilter.of(request.GET),
+        "active_filters": active_filters(request.path, address, filters),
+        "filter_url": filter_url(request.path, filters),
         "periods": [
             (label, pairs_url(request.path, [*params_without_period, ("since", text)]), text)
             for text, label in PERIODS
@@ -80,6 +87,7 @@ def change_counts(request: ConsoleRequest, keys: KeyRange) -> dict[str, Any]:
         "unlisted": len(entries) - len(listed),
         "folder": b"" if folder == b"/" else folder,
         "span": span,
+        "is_empty": search.is_empty,
         "earlier_url": pairs_url(request.path, earlier)
         if span.start > search.first_counted
         else "",
@@ -126,6 +134,11 @@ class Search:
             self.unread = part.start - 1
             self._size = part.next_size
             yield part.entries
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the period has no revisions, as in a new or just compacted cluster."""
+        return self._last < self._first
 
     @property
     def first_counted(self) -> int:

@@ -24,9 +24,16 @@ from console.domain.values.diff import Diff
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.history.older import older_search, wants_older_history
-from console.pages.history.timeline import BadFilter, Search, change_counts, timeline
+from console.pages.history.timeline import (
+    BadFilter,
+    Search,
+    change_counts,
+    filter_context,
+    timeline,
+)
 from console.web.access import ConsoleRequest, allow
-from console.web.change_rows import rows_of
+from console.web.change_filter import ChangeFilter
+from console.web.change_rows import by_author, rows_of
 from console.web.errors import attempt, cluster_error, plain
 from console.web.key_urls import InvalidInput, bytes_of, number_of
 from console.web.layout import page_context
@@ -44,6 +51,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
     shows = "deleted" if request.GET.get("show") == "deleted" else "changes"
     page: dict[str, Any] = {
         **page_context("history"),
+        **filter_context(request),
         "prefix_text": request.GET.get("prefix", ""),
         "shows": shows,
         "tabs": [("changes", "Changes"), ("deleted", "Deleted keys")],
@@ -123,7 +131,12 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
     search = Search(request, keys, position)
     deleted: dict[bytes, Event] = {}
     entries: list[TimelineEntry] = []
-    for entry in chain.from_iterable(search.batches()):
+    change_filter = ChangeFilter.of(request.GET)
+    batches = (
+        by_author(request.cluster, batch, change_filter.author)
+        for batch in search.batches(lambda event: change_filter.shows(event.key))
+    )
+    for entry in chain.from_iterable(batches):
         if len(deleted) >= DELETED_KEYS_MAX:
             search.unread = entry.revision
             break
@@ -140,7 +153,9 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
     bulk_deletions = [entry for entry in entries if counts[entry.revision] > 1]
     return search.context(has_found=bool(deleted)) | {
         "gone": [DeletedKey(event) for event in deleted.values()],
-        "deletions": rows_of(request.cluster, bulk_deletions[:DELETIONS_SHOWN], only_deleted="on"),
+        "deletions": rows_of(
+            request.cluster, bulk_deletions[:DELETIONS_SHOWN], change_filter, only_deleted="on"
+        ),
         "changes": changes_of(request.cluster, deleted.values()),
         # The number of unlisted deletions: an entry keeps only its revision's first deletions.
         "dropped": sum(entry.kinds["delete"] - len(entry.deletions) for entry in entries),

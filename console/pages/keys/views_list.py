@@ -22,6 +22,7 @@ from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
 from console.domain.records import Listing
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
+from console.models import GettingStarted
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import keep_separator, view_options_context
@@ -94,6 +95,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         common["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
     if not listing.total:
         common["shows"] = "list"
+        shows_checklist = GettingStarted.of(request.cluster).shows_checklist(request.role)
+        common["offers_sample_data"] = shows_checklist and not request.cluster.is_production
     common |= _tree_context(request, view_options, prefix, start, listing.revision)
     return render(request, "keys/list.html", common)
 

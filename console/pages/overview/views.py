@@ -31,11 +31,10 @@ def overview(request: ConsoleRequest) -> HttpResponse:
         context |= {"is_pending": True, "skeleton_cards": PLACEHOLDER_CARD_TITLES}
     command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
     getting_started = GettingStarted.of(cluster)
-    may_set_up = request.role >= Role.ADMIN and not cluster.is_read_only
     context |= {
         **page_context("overview"),
         "command": command,
-        "shows_checklist": may_set_up and not getting_started.is_dismissed,
+        "shows_checklist": getting_started.shows_checklist(request.role),
         "sample_url": list_url(cluster, sample_data.PREFIX)
         if getting_started.sample_leases
         else "",

@@ -320,3 +320,9 @@ def test_back_and_reload_neither_show_nor_replace_a_temporary_password(tab: Visi
     assert (response.request.method, response.status) == ("GET", 200)
     assert response.headers["cache-control"] == "no-store"
     expect(password).to_have_count(0)
+
+
+def test_copy_buttons_are_hidden_without_a_clipboard(tab: Visit) -> None:
+    tab.page.add_init_script("delete Navigator.prototype.clipboard")  # as over plain HTTP
+    tab.open("/c/local/key?key=/app/config")
+    expect(tab.page.get_by_role("button", name="Copy")).to_have_count(0)

@@ -310,6 +310,20 @@ def test_timeline_is_filtered_by_author_and_time(as_editor, store, prefix) -> No
     assert errors(as_editor.get("/c/one/history", {"until": "soon"})) == {"until"}
 
 
+def test_both_tabs_keep_and_apply_the_filters(as_viewer, store, prefix) -> None:
+    store.put_all({prefix + name: b"v" for name in (b"x1", b"x2", b"y")})
+    send(store, Delete(prefix, prefix_end(prefix)))
+    page = history(as_viewer, prefix, text="x", hide=show(prefix + b"x2"))
+    deleted = click(as_viewer, page, "Deleted keys")
+    assert texts(deleted, ".deleted tbody th") == [show(prefix + b"x1")]
+    assert texts(click(as_viewer, deleted, "Changes"), ".range") == texts(page, ".range")
+    assert "no-deleted-keys" in states(history(as_viewer, prefix, show="deleted", author="bea"))
+
+
+def test_counts_of_an_empty_history_report_no_failure(as_viewer, prefix) -> None:
+    assert states(counts_of(as_viewer, history(as_viewer, prefix, until=1))) == ["no-changes"]
+
+
 @pytest.mark.only_on_etcd
 def test_period_without_records_is_marked_as_approximate(as_viewer, store, prefix) -> None:
     store.put(prefix, b"v")

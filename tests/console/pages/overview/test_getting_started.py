@@ -9,10 +9,12 @@ from django.urls import reverse
 
 from console.cluster_api import Reader
 from console.domain.sample_data import PREFIX
-from console.models import AuditRow, GettingStarted, SnapshotSchedule
+from console.models import AuditRow, Cluster, GettingStarted, SnapshotSchedule
 from kvserver.client.key_ranges import prefix_range
-from tests.console.support.pages import select, states
+from tests.console.support.pages import select, states, texts
 from tests.console.support.store import Store
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -93,3 +95,20 @@ def test_checklist_shows_progress_until_it_is_dismissed(
 def test_checklist_leads_to_history_and_watch(as_admin) -> None:
     links = {link["href"] for link in select(as_admin.get(CHECKLIST), ".checklist a")}
     assert links >= {"/c/one/history", "/c/one/watch"}
+
+
+@pytest.mark.parametrize("page", ["history", "watch"])
+def test_sample_data_opens_on_edits_of_settings(as_editor, page) -> None:
+    as_editor.post(LOAD)
+    keys = texts(as_editor.get(f"/c/one/{page}", {"prefix": PREFIX.decode()}), "[data-fact=key]")
+    assert ["/config/prod/" in key for key in keys[:4]] == [True] * 4
+
+
+def test_empty_keys_page_offers_sample_data_except_in_production(as_admin, tmp_path) -> None:
+    offer = "a[href$='/sample-data']"
+    with running_cluster(KEYDECK, tmp_path) as [member]:
+        empty = Cluster.objects.create(slug="empty", name="empty", endpoints=member.client_url)
+        assert select(as_admin.get("/c/empty/keys"), offer)
+        empty.environment = "production"
+        empty.save()
+        assert not select(as_admin.get("/c/empty/keys"), offer)
