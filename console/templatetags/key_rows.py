@@ -43,7 +43,8 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
     else:
         text = escape(age(change.seconds_ago) if change.is_precise else change.short_text)
     if change.author:
-        text += f' by <b data-fact="author">{escape(change.author)}</b>'
+        author = escape(change.author)
+        text += f' <span class="author">by <b data-fact="author">{author}</b></span>'
     title = escape(f"{capfirst(change.time_text)}, revision {revision}")
     return mark_safe(
         f'<span class="changed" data-time="{change.precision}" title="{title}">{text}</span>'

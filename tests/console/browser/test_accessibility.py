@@ -1,5 +1,5 @@
-"""Checks every page in a real browser, in both themes and at phone width, for accessibility
-violations, Content-Security-Policy violations and script errors.
+"""Checks every page in a real browser, in both themes and at several widths, for unreadable
+columns, accessibility violations, Content-Security-Policy violations and script errors.
 
 Routes that need only a cluster are found automatically. A route that refers to an object must have
 URLs in OBJECTS; otherwise the test fails.
@@ -16,11 +16,12 @@ from django.urls import NoReverseMatch, reverse
 from playwright.sync_api import Browser, expect
 
 from kvserver.proto import auth_pb2
-from tests.console.support.browser import Visit, expect_job, visit
+from tests.console.support.browser import Visit, expect_job, expect_success, visit
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, SCRIPT, rule_of
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 from tests.support.access.clusters import AuthAdmin
+from tests.support.recorded_writes import replay
 
 pytestmark = pytest.mark.system("console")
 
@@ -49,13 +50,20 @@ def objects(
     auth_admin.user("ada")
     ids = {"revision": str(served_store.get(b"/app/config").mod_revision)}
     ids["lease"] = f"{served_store.get(b'/app/leased').lease:x}"
+    replay(served_store.client)
     with visit(chromium, served.base, storage_state=signed_in) as tab:
+        tab.open(reverse("sample_data", args=["local"]))
+        tab.page.get_by_role("button", name="Load sample data").click()
+        expect_success(tab.page)
         tab.open("/c/local/maintenance")
         tab.page.get_by_role("link", name="Defragment only").click()
         ids["member"] = url_suffix(tab, "member=")
         tab.page.get_by_role("button", name=re.compile("^Defragment ")).click()
         expect_job(tab.page)
         ids["job"] = tab.page.url.rpartition("/")[2]
+        tab.open("/c/local/maintenance/sizes")
+        tab.page.get_by_role("button", name="Scan the keyspace").click()
+        expect_job(tab.page)
         ids["key_job"] = import_hostile(tab)
         tab.open("/c/local/keys/delete?prefix=/app")
         ids["preview"] = url_suffix(tab, "/preview/")
@@ -109,7 +117,7 @@ def anonymous(chromium: Browser, served: ServeProcess) -> Iterator[Visit]:
 
 
 @pytest.mark.parametrize("name", [name for name in GET_ROUTES if not name.startswith("sso_")])
-def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(
+def test_every_page_is_accessible_in_both_themes_and_readable_at_all_widths(
     name: str, admin: Visit, anonymous: Visit, objects: dict[str, str]
 ) -> None:
     tab = anonymous if name == "login" else admin
@@ -127,5 +135,6 @@ def check_page(tab: Visit, path: str, *, is_refused: bool) -> None:
     # Expand collapsed sections to check them too. Header menus stay closed, because they overlap.
     tab.page.evaluate("document.querySelectorAll('main details').forEach(d => { d.open = true })")
     tab.assert_accessible_in_all_layouts()
+    tab.assert_readable_at_all_widths()
     assert [text for text in tab.errors if not (is_refused and "400" in text)] == [], path
     assert tab.page.title() != "owned"

@@ -59,6 +59,28 @@ FINISH_ANIMATIONS = """document.getAnimations()
   .forEach(each => each.finish())"""
 """Finishes animations, because colours in the middle of a transition fail the contrast check."""
 
+WIDTHS = (390, 768, 960, 1024, 1280)
+
+FIND_UNREADABLE = """() => {
+  const READABLE_PX = 120;
+  const overflows = element => element.scrollWidth > element.clientWidth + 1;
+  const visible = selector => [...document.querySelectorAll(selector)]
+    .filter(element => element.clientWidth > 1 && !element.closest("pre, .diff, .code"));
+  function hasShortLines(cell) {
+    const text = new Range();
+    text.selectNodeContents(cell);
+    const lines = text.getBoundingClientRect().height / 20;
+    return lines > 3 && cell.innerText.length / lines < 6;
+  }
+  const cutOff = visible("main *").filter(element =>
+    overflows(element) && getComputedStyle(element).overflowX === "auto");
+  const squeezed = visible("main tbody :is(th, td, .name)").filter(cell =>
+    cell.clientWidth < READABLE_PX && (overflows(cell) || hasShortLines(cell)));
+  return [...cutOff, ...squeezed].map(element =>
+    `${element.clientWidth} of ${element.scrollWidth} px: ${element.outerHTML.slice(0, 120)}`);
+}"""
+"""Lists the elements that scroll sideways, except code, and the cells too narrow for their text."""
+
 
 @contextmanager
 def running_chromium() -> Iterator[Browser]:
@@ -178,6 +200,15 @@ class Visit:
             self.assert_accessible(rule)
             self.assert_fits()
         self.page.emulate_media(color_scheme="light")
+
+    def assert_readable_at_all_widths(self) -> None:
+        """Assert that no column is cut off or squeezed, from a phone to a desktop."""
+        for width in WIDTHS:
+            self.page.set_viewport_size({"width": width, "height": 844})
+            self.settle()
+            self.assert_fits()
+            found = self.page.evaluate(FIND_UNREADABLE)
+            assert found == [], f"{self.page.url} at {width} px:\n" + "\n".join(found)
 
     def assert_fits(self) -> None:
         """Assert that the page doesn't scroll horizontally."""

@@ -42,6 +42,7 @@ OBJECTS: dict[str, list[str]] = {
         for query in (
             *("", "?prefix=/hostile/", "?prefix=nothing", "?prefix=/app&sep=p"),
             *("?prefix=/app/&sep=none", "?prefix=/hostile/&rev={revision}&read=serializable"),
+            *("?prefix=/keydeck-sample/&show=list", "?prefix=/registry/&show=list"),
         )
     ],
     "key": [
