@@ -14,10 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine.containers import Container, Site
+from kvserver.backup import open_target, read_catalog
+from tests.machine.containers import SECONDS_MAX, Container, Site
 from tests.machine.local_system import wait_for_backup
 from tests.machine.production_guide import Reader
 from tests.support.chaos.disks import unmount
+from tests.support.members.servers import wait_until
 
 pytestmark = pytest.mark.system("first-year")
 
@@ -87,6 +89,8 @@ def test_recovery_fits_a_small_machine(tmp_path: Path) -> None:
         m1.run("systemctl restart keydeck")
         m1.run(FILL)
         m1.run(f"keydeck init --backup {BACKUP}; kvctl put /last write")
+        target = open_target(str(site.storage / "keydeck"))
+        wait_until(lambda: read_catalog(target).periods, SECONDS_MAX, "the first snapshot", 1)
         wait_for_backup(site.storage / "keydeck")
 
         expect_refusal_for_room(m1, "/var/tmp", f"kvctl backup verify {BACKUP}")
