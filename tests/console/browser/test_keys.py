@@ -192,6 +192,16 @@ def test_key_with_a_very_long_name_is_opened_and_saved(tab: Visit, keys: Store) 
     keys.delete(name)
 
 
+def test_long_name_is_shown_completely_in_half_a_screen(tab: Visit, keys: Store) -> None:
+    name = b"/pods/kube-system/kube-apiserver-ip-10-0-143-201.eu-central-1.compute.internal"
+    keys.put(name, b"one")
+    tab.page.set_viewport_size({"width": 960, "height": 800})
+    tab.open("/c/local/keys?prefix=/pods/")
+    is_whole = "box => box.scrollWidth <= box.clientWidth && box.scrollHeight <= box.clientHeight"
+    assert tab.page.locator(".keys .name").evaluate(is_whole)
+    keys.delete(name)
+
+
 def test_tree_works_with_the_keyboard(tab: Visit, keys: Store) -> None:
     page = tab.page
     tab.open("/c/local/keys?prefix=/tree/")
