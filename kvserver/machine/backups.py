@@ -26,6 +26,9 @@ from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt,
 from kvserver.machine.steps import POLL_SECONDS
 from kvserver.machine.validation import check_backup_url, is_backup_variable
 from kvserver.platform.clock import SystemClock
+from kvserver.storage.bbolt.restore import NEW_LOG_BYTES
+from kvserver.storage.bbolt.spool import BURST_BYTES
+from kvserver.storage.temporary import NoRoom, require_room
 from kvserver.tools.cli.arguments import CommandFailed
 
 T = TypeVar("T")
@@ -241,6 +244,23 @@ def _check_directory(machine: Machine, directory: Path, *, has_backup: bool) -> 
         raise CommandFailed(
             f"{directory} has other files: choose a new directory, such as {directory}/keydeck"
         )
+
+
+def warn_of_missing_room(machine: Machine, database_bytes: int, freed_bytes: int = 0) -> None:
+    """Print a warning if the backup's snapshots won't fit, once this machine has a new member with
+    such a database. `freed_bytes` become free on the data disk before that. It is no error, because
+    a cluster without a backup is better than none."""
+    snapshot_bytes = database_bytes + min(database_bytes, BURST_BYTES)
+    temporary = machine.variables("backup").get("TMPDIR") or machine.system.root / "var/tmp"
+    needs = {
+        machine.data_disk: database_bytes + NEW_LOG_BYTES + snapshot_bytes - freed_bytes,
+        Path(temporary): database_bytes,
+    }
+    for directory, size_bytes in needs.items():
+        try:
+            require_room(str(directory), size_bytes)
+        except (NoRoom, OSError) as problem:
+            print(f"Warning: The backup's snapshots may fail, because {problem}.")
 
 
 def is_on_own_disk(machine: Machine, backup: Mapping[str, str]) -> bool:

@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -94,7 +93,7 @@ def _checked_for_new_machine(machine: Machine, request: InitRequest) -> InitRequ
 def _new_cluster_steps(machine: Machine, request: InitRequest, data: Data | None) -> list[Step]:
     variables = dict(DEFAULT_VARIABLES)
     if data:
-        quota_bytes = fitting_quota_bytes(os.path.getsize(data.path))
+        quota_bytes = fitting_quota_bytes(data.size_bytes)
         variables["ETCD_QUOTA_BACKEND_BYTES"] = str(quota_bytes)
         data.print_summary()
         print(*describe_users(data.contents.users), sep="\n")
@@ -111,6 +110,8 @@ def _new_cluster_steps(machine: Machine, request: InitRequest, data: Data | None
         aliases=changed_aliases([], request.aliases),
     )
     backup = backups.chosen_backup(machine, settings, request.backup_url)
+    if backup and data:
+        backups.warn_of_missing_room(machine, data.size_bytes, data.temporary_bytes)
     settings = replace(settings, backup=backup)
     authorities = Authorities(
         client=new_authority(f"client CA {settings.cluster_id:x}", now),

@@ -92,12 +92,13 @@ def join_steps(
         return [Step("Keep the member that this machine already has", start)]
 
     if plan.adds_member:
-        _check_room(machine, [*plan.staying_members, *plan.remove_last])
+        require_room(str(machine.data_disk), _database_bytes(plan) + NEW_LOG_BYTES)
     if not discards_writes:
         _refuse_to_lose_writes(machine, settings)
     runs_console = settings.console_address not in map(address_of, plan.staying_members)
     checks.check_ports(machine, state.address, runs_console=runs_console)
     steps = [
+        *(_discarding_steps(machine, cluster) if discards_writes else ()),
         *services.leave_other_cluster(machine, state),
         services.install(machine, state),
         *_membership_steps(machine, cluster, state, plan),
@@ -110,6 +111,8 @@ def join_steps(
             )
         return [*steps, _publish_step(machine, cluster)]
     backup = backups.chosen_backup(machine, settings, backup_url)
+    if backup and plan.adds_member:
+        backups.warn_of_missing_room(machine, _database_bytes(plan))
     return [
         *steps,
         _publish_step(machine, cluster, console_address=state.address, backup=backup),
@@ -147,9 +150,29 @@ def _refuse_outdated_invitation(invitation: Invitation) -> None:
         )
 
 
-def _check_room(machine: Machine, members: Sequence[Member]) -> None:
-    sizes = [member.status.db_in_use_bytes for member in members if member.status]
-    require_room(str(machine.data_disk), max(sizes, default=0) + NEW_LOG_BYTES)
+def _database_bytes(plan: JoinPlan) -> int:
+    members = [*plan.staying_members, *plan.remove_last]
+    return max((member.status.db_in_use_bytes for member in members if member.status), default=0)
+
+
+def _discarding_steps(machine: Machine, cluster: Cluster) -> list[Step]:
+    """Return a step that records up to which revision this machine has the writes of a cluster that
+    a restore has replaced. An undo of that restore can then name them."""
+    record = machine.member_record()
+    if record is None or record.cluster_id not in cluster.settings.replaced_ids:
+        return []
+    try:
+        revision = own_revision(machine)
+    except UnreadableData:
+        return []
+
+    def publish() -> None:
+        settings = cluster.publish()
+        if revision > settings.replaced_revision(record.cluster_id):
+            discarded = {f"{record.cluster_id:x}": revision}
+            cluster.publish(replaced_revisions=settings.replaced_revisions | discarded)
+
+    return [Step(f"Record that the old data ends at revision {revision}", partial(retry, publish))]
 
 
 def _refuse_to_lose_writes(machine: Machine, invited: Settings) -> None:

@@ -195,17 +195,23 @@ class Machine:
     def has_data(self) -> bool:
         """Whether the data directory has a WAL or a member record. Other files don't count, because
         a server that refuses to start creates them too."""
-        with self.as_owner_of(self.data):
-            has_log = any(self.data.glob("member/wal/*.wal*"))
-        return has_log or self.member_record() is not None
+        try:
+            with self.as_owner_of(self.data):
+                has_log = any(self.data.glob("member/wal/*.wal*"))
+            return has_log or self.member_record() is not None
+        except CommandFailed:
+            return True  # unreadable data isn't absent
 
     def member_record(self) -> MemberRecord | None:
         with self.as_owner_of(self.data):
             return read_record(RealFileSystem(), str(self.data / "member"))
 
     def peer_addresses(self, *, only_voters: bool = False) -> list[str]:
-        """Return the addresses of the members that this machine's member last knew."""
-        record = self.member_record()
+        """Return the addresses of the members that this machine's member last knew, as far as its
+        record is readable."""
+        record = None
+        with suppress(CommandFailed):
+            record = self.member_record()
         addresses: list[str] = []
         for peer in record.peers if record else ():
             if not (only_voters and peer.is_learner):

@@ -108,6 +108,8 @@ def restore_steps(
         if restored:
             copies += _replaced_copies(restored.cluster_id, clusters, old_backups, copies)
         print(*describe_losses(data.contents.revision, restored, copies), sep="\n")
+        if restored and restored.cluster_id in old.replaced_ids:
+            print("  The set-aside data of each machine may have later writes too.")
         voter_lists = [old_cluster.recorded_voters(), *(known.addresses for known in clusters)]
         require_lost(voter_lists, address, request.lost_addresses)
         if restored:
@@ -124,6 +126,8 @@ def restore_steps(
             replaced_revisions=_replaced_revisions(old, copies),
         )
         backup = _continued_backup(machine, settings, old_backups, request.backup_url)
+        if backup:
+            backups.warn_of_missing_room(machine, data.size_bytes, data.temporary_bytes)
         settings = replace(settings, backup=backup or old.backup)
         state = machine.new_state(authorities, settings, name, address, "restore")
         yield [
@@ -262,13 +266,14 @@ def _find_copies(
     """Return the copies of the old data: this machine's, and the backups'."""
     copies = []
     if machine.has_data:
-        record = machine.member_record()
-        cluster_id = record.cluster_id if record else 0
+        cluster_id = 0
         is_local = source.location == str(machine.data)
         try:
+            if record := machine.member_record():
+                cluster_id = record.cluster_id
             revision = data.contents.revision if is_local else own_revision(machine)
             copies.append(Copy("This machine's data", cluster_id, revision))
-        except UnreadableData as error:
+        except (UnreadableData, CommandFailed) as error:
             copies.append(Copy("This machine's data", cluster_id, 0, str(error)))
     for backup in old_backups:
         last = backup.catalog.newest()

@@ -90,6 +90,15 @@ class Data:
     files: ExitStack
     """Closing this frees the room of a temporary copy, and makes `path` invalid."""
 
+    @property
+    def size_bytes(self) -> int:
+        return os.path.getsize(self.path)
+
+    @property
+    def temporary_bytes(self) -> int:
+        """The room that closing `files` frees. A temporary copy has no name."""
+        return 0 if os.stat(self.path).st_nlink else self.size_bytes
+
     def print_summary(self) -> None:
         print(f"Verified {self.description}.")
         print(f"It has revision {self.contents.revision}. Keys: {self.contents.key_count:,}.")

@@ -23,6 +23,7 @@ from kvserver.machine.addresses import (
     peer_url,
 )
 from kvserver.machine.certificates import renew_certificates
+from kvserver.machine.cluster import observe
 from kvserver.machine.machine import CONSOLE_USER, SERVER_USER, Machine
 from kvserver.machine.state import Settings, State
 from kvserver.machine.steps import POLL_SECONDS, NotYet, Step, retry
@@ -300,6 +301,9 @@ def start_backup(machine: Machine) -> None:
     machine.system.run("systemctl", "daemon-reload")
     started = SystemClock.wall()
     machine.system.start(BACKUP)
+    if observe(machine.state.authorities, [machine.state.address], settings.cluster_id).is_corrupt:
+        print("  The backup begins when the CORRUPT alarm is disarmed. Compare the hashes first.")
+        return
 
     def check_progress() -> None:
         periods = backups.catalog_of(machine, settings.backup).periods

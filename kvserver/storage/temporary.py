@@ -31,6 +31,9 @@ class NoRoom(BackupError):
             advice = f"free up about {math.ceil(missing_bytes / 1e6):,} MB there"
         if directory == temporary_directory() and not _chosen_directories:
             advice += ", or set TMPDIR to a larger directory"
+            wanted = os.environ.get("TMPDIR") or directory
+            if os.path.abspath(wanted) != directory:
+                advice += f" that this program may write to, unlike {wanted}"
         super().__init__(f"there is too little space in {directory}: {advice}")
 
 

@@ -281,5 +281,28 @@ def test_unreadable_old_data_is_reported_with_its_reason(systems, tmp_path, monk
         with monkeypatch.context() as patch:
             patch.setattr("kvserver.machine.restore_sources.temporary_copy", fail)
             check(reason, is_damage=False)
+
+    def deny(*_: object) -> None:
+        raise CommandFailed("the user keydeck can't access the record")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("kvserver.machine.machine.read_record", deny)
+        check("can't access the record", is_damage=False)
     (m1.machine.data / "member/snap/db").write_bytes(b"garbage")
     check("damaged", is_damage=True)
+
+
+def test_undone_restore_names_the_writes_that_a_join_has_discarded(systems, tmp_path) -> None:
+    m1, m2, *_ = systems
+    m2.keydeck(f"init {m2.address}")
+    invitation = m2.invitation()
+    with m2.client() as client, open(tmp_path / "early.db", "wb") as file:
+        client.snapshot(file)
+    late = put(m2, "late")
+    m2.power_off()
+    m1.keydeck(f"restore {tmp_path}/early.db --invitation - --lost {m2.address} --yes", invitation)
+    m2.keydeck("join --discard-writes", m1.invitation())
+    for system in (m1, m2):
+        system.power_off()
+    output = m2.keydeck(f"restore {tmp_path}/early.db --dry-run")
+    assert f"has later writes, up to revision {late}." in output

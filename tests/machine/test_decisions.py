@@ -6,6 +6,7 @@ import io
 import json
 import os
 import re
+import shutil
 import socket
 import time
 from dataclasses import replace
@@ -18,6 +19,7 @@ from kvserver.backup import TargetError
 from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.machine import backups, cluster, join, learner, services
+from kvserver.machine.backups import warn_of_missing_room
 from kvserver.machine.certificates import read_files, renew_certificates
 from kvserver.machine.init import fitting_quota_bytes
 from kvserver.machine.leave import check_removal
@@ -381,3 +383,13 @@ def test_service_has_a_permanent_user_and_restarts_after_sighup(unit: str) -> No
     assert "DynamicUser" not in fields
     assert f"u {fields['User']} " in (services.UNITS / "sysusers.conf").read_text()
     assert fields["Restart"] == "always" or fields["RestartForceExitStatus"] == "SIGHUP"
+
+
+def test_missing_room_for_the_backup_is_named_in_advance(m1, monkeypatch, capsys) -> None:
+    usage = shutil.disk_usage(m1.root)._replace(free=10**9)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    warn_of_missing_room(m1.machine, 3 * 10**8)
+    assert not capsys.readouterr().out
+    warn_of_missing_room(m1.machine, 10**9)
+    data_disk, temporary = capsys.readouterr().out.splitlines()
+    assert "about 1,290 MB" in data_disk and "var/tmp: free up about 34 MB" in temporary
