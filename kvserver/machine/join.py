@@ -98,7 +98,6 @@ def join_steps(
     runs_console = settings.console_address not in map(address_of, plan.staying_members)
     checks.check_ports(machine, state.address, runs_console=runs_console)
     steps = [
-        *(_discarding_steps(machine, cluster) if discards_writes else ()),
         *services.leave_other_cluster(machine, state),
         services.install(machine, state),
         *_membership_steps(machine, cluster, state, plan),
@@ -153,26 +152,6 @@ def _refuse_outdated_invitation(invitation: Invitation) -> None:
 def _database_bytes(plan: JoinPlan) -> int:
     members = [*plan.staying_members, *plan.remove_last]
     return max((member.status.db_in_use_bytes for member in members if member.status), default=0)
-
-
-def _discarding_steps(machine: Machine, cluster: Cluster) -> list[Step]:
-    """Return a step that records up to which revision this machine has the writes of a cluster that
-    a restore has replaced. An undo of that restore can then name them."""
-    record = machine.member_record()
-    if record is None or record.cluster_id not in cluster.settings.replaced_ids:
-        return []
-    try:
-        revision = own_revision(machine)
-    except UnreadableData:
-        return []
-
-    def publish() -> None:
-        settings = cluster.publish()
-        if revision > settings.replaced_revision(record.cluster_id):
-            discarded = {f"{record.cluster_id:x}": revision}
-            cluster.publish(replaced_revisions=settings.replaced_revisions | discarded)
-
-    return [Step(f"Record that the old data ends at revision {revision}", partial(retry, publish))]
 
 
 def _refuse_to_lose_writes(machine: Machine, invited: Settings) -> None:

@@ -109,7 +109,11 @@ def restore_steps(
             copies += _replaced_copies(restored.cluster_id, clusters, old_backups, copies)
         print(*describe_losses(data.contents.revision, restored, copies), sep="\n")
         if restored and restored.cluster_id in old.replaced_ids:
-            print("  The set-aside data of each machine may have later writes too.")
+            print(
+                "Warning: This returns to a replaced cluster. Each of its machines may have later "
+                f"writes in {machine.old_data}. To lose none, run `keydeck restore DIRECTORY "
+                "--dry-run` on all of them, and restore the highest revision."
+            )
         voter_lists = [old_cluster.recorded_voters(), *(known.addresses for known in clusters)]
         require_lost(voter_lists, address, request.lost_addresses)
         if restored:
@@ -325,7 +329,7 @@ def describe_losses(revision: int, settings: Settings | None, copies: Sequence[C
                 f"revision {copy.revision}."
             )
     if len(lines) == 1:
-        lines.append("  No later write was found, but members that don't respond may have some.")
+        lines.append("  No later write of a key was found, but other machines may have some.")
     if not settings:
         lines.append("Warning: This data seems to come from another cluster.")
     return lines

@@ -62,7 +62,7 @@ class Settings:
     """Further DNS names and IP addresses at which clients reach the members."""
     replaced_revisions: dict[str, int] = field(default_factory=dict)
     """Maps the hexadecimal ID of each cluster that a restore has replaced to its last revision that
-    the restore or a join has given up. The user hasn't agreed to lose any later write."""
+    the restore knew of. The user hasn't agreed to lose any later write."""
     unknown: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:

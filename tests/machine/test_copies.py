@@ -248,7 +248,7 @@ def test_undone_restore_names_the_writes_that_only_the_backup_has(m1, tmp_path) 
     hidden = (tmp_path / "backup").rename(tmp_path / "unmounted")
     assert f"an earlier restore has replaced {later_writes}" in m1.keydeck(undo)
     hidden.rename(tmp_path / "backup")
-    m1.keydeck(f"restore --rev {late} --yes")
+    assert "restore the highest revision" in m1.keydeck(f"restore --rev {late} --yes")
     assert value(m1) == "late"
 
 
@@ -290,19 +290,3 @@ def test_unreadable_old_data_is_reported_with_its_reason(systems, tmp_path, monk
         check("can't access the record", is_damage=False)
     (m1.machine.data / "member/snap/db").write_bytes(b"garbage")
     check("damaged", is_damage=True)
-
-
-def test_undone_restore_names_the_writes_that_a_join_has_discarded(systems, tmp_path) -> None:
-    m1, m2, *_ = systems
-    m2.keydeck(f"init {m2.address}")
-    invitation = m2.invitation()
-    with m2.client() as client, open(tmp_path / "early.db", "wb") as file:
-        client.snapshot(file)
-    late = put(m2, "late")
-    m2.power_off()
-    m1.keydeck(f"restore {tmp_path}/early.db --invitation - --lost {m2.address} --yes", invitation)
-    m2.keydeck("join --discard-writes", m1.invitation())
-    for system in (m1, m2):
-        system.power_off()
-    output = m2.keydeck(f"restore {tmp_path}/early.db --dry-run")
-    assert f"has later writes, up to revision {late}." in output
