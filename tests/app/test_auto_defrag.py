@@ -179,6 +179,9 @@ SHORTENED = "shortened the history, because the database nears its quota"
 
 async def test_early_compaction_that_frees_too_little_is_followed_by_one_copy(tmp_path) -> None:
     async with running(tmp_path, LIMITS, **EARLY) as member:
+        await member.kv.Put(rpc.PutRequest(key=b"old"))
+        for _ in range(15):  # only history that is older than the minimum can be compacted
+            await asyncio.sleep(EARLY["auto_compaction_retention_min"] / 10)
         for number in range(26):
             await member.kv.Put(rpc.PutRequest(key=b"%d" % number, value=bytes(VALUE_BYTES)))
         await logs(member, SHORTENED)

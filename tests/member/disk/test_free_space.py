@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import tempfile
 from pathlib import Path
@@ -29,6 +30,7 @@ class TwoSmallDisks(SmallDisk):
 
 @pytest.fixture
 def layout(tmp_path: Path) -> DataDir:
+    gc.collect()  # or files of earlier tests could be closed between two measurements
     layout = DataDir.at(str(tmp_path))
     os.makedirs(layout.snap)
     os.makedirs(layout.wal)
@@ -36,7 +38,8 @@ def layout(tmp_path: Path) -> DataDir:
 
 
 def needed_bytes(layout: DataDir) -> int:
-    [disk] = measure(SmallDisk(), layout, IN_USE_BYTES)
+    """The database is huge, because deleted files that earlier tests have left open count too."""
+    [disk] = measure(SmallDisk(), layout, 2**40)
     return disk.needed_bytes
 
 
