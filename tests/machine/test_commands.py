@@ -238,7 +238,10 @@ def test_backup_in_s3_survives_a_replacement_and_a_revoked_key(systems, tmp_path
         m2.power_off()
 
         # The shell's credentials don't override this token, just as an IAM role overrides no key.
-        saved["settings"]["backup"] |= {"AWS_ACCESS_KEY_ID": "revoked", "AWS_TOKEN": "revoked"}
+        saved["settings"]["backup"] |= {
+            "AWS_ACCESS_KEY_ID": "revoked",
+            "AWS_SESSION_TOKEN": "revoked",
+        }
         for name, secret in s3.variables(s3.WRITER).items():
             monkeypatch.setenv(name, secret)
         m3.keydeck(f"restore {url} --invitation - --lost {m2.address} --yes", json.dumps(saved))
