@@ -52,7 +52,8 @@ class Verdicts:
         self._metrics = MemberMetrics()
 
     def doctor(self) -> Health:
-        return examine(self._client, 5)
+        with Client(self._client.config) as client:  # as in a new process
+            return examine(client, 5)
 
     def console(self) -> Health:
         observation = self._observer.observe(5)
