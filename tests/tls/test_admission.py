@@ -229,7 +229,7 @@ def test_serial_numbers_are_formatted_in_whole_bytes_like_in_etcd(serial: int, t
 def test_negative_serial_number_is_rejected() -> None:
     der = ssl.PEM_cert_to_DER_cert(SAMPLE.certificate.decode())
     at = der.index(SAMPLE.serial.to_bytes(SAMPLE.serial.bit_length() // 8 + 1))
-    negative = der[:at] + bytes([der[at] | 0x80]) + der[at + 1 :]
+    negative = der[:at] + b"\x80" + der[at + 1 :]  # a leading 0xff could be invalid DER
     with pytest.raises(TlsRefused, match="negative serial number"):
         presented_serials(Presenting(negative))  # type: ignore[arg-type]
 
