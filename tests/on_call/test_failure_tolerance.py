@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -111,6 +112,18 @@ def proxied(cluster: Cluster) -> Iterator[PeerProxy]:
         proxy.close()
 
 
+@contextmanager
+def terminal_with_input(keys: bytes) -> Iterator[int]:
+    """Yield the file descriptor of a terminal on which `keys` have been typed."""
+    keyboard, terminal = os.openpty()
+    try:
+        os.write(keyboard, keys)
+        yield terminal
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+
+
 def can_write_without(cluster: Cluster, stopped: ClusterMember) -> bool:
     stopped.process.kill()
     try:
@@ -152,8 +165,14 @@ def test_cut_link_is_reported_and_verdict_matches_the_outcome(kind: str, tmp_pat
         proxy.cut(apart(["m1"], ["m2"]))
         verdicts.expect(cut)
         kvctl = [PROGRAMS / "kvctl", f"--endpoints={cluster[0].process.client_url}"]
-        done = subprocess.run([*kvctl, "member", "remove", "m0"], capture_output=True, text=True)
-        assert "Warning: Writes may stop without this member" in done.stderr
+        remove = partial(
+            subprocess.run, [*kvctl, "member", "remove", "m0"], capture_output=True, text=True
+        )
+        with terminal_with_input(b"n\n") as terminal:
+            assert "Remove the member anyway?" in remove(stdin=terminal).stderr
+        in_script = remove(stdin=subprocess.DEVNULL)
+        assert "Warning: Writes may stop without this member" in in_script.stderr
+        assert "anyway?" not in in_script.stderr
 
 
 @pytest.mark.parametrize("kind", [KEYDECK, ETCD])
