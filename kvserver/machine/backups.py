@@ -46,6 +46,18 @@ def credentials_in(variables: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in variables.items() if name.startswith("AWS_")}
 
 
+def proxy_in(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that choose a proxy for S3. They aren't shared with other machines."""
+    names = ("http_proxy", "https_proxy", "no_proxy")
+    return {name: value for name, value in variables.items() if name.lower() in names and value}
+
+
+def use_saved_proxy(machine: Machine) -> None:
+    """Use the proxy in `kvctl.env` if the shell has none, as is usual after sudo."""
+    if not proxy_in(os.environ):
+        os.environ.update(proxy_in(machine.variables("kvctl")))
+
+
 def shared_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Return those variables of `backup.env` that don't depend on the machine."""
     return {name: value for name, value in variables.items() if is_backup_variable(name)}

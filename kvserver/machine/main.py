@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 import click
 
 from kvserver.client import CallFailed
-from kvserver.machine import founding, services
+from kvserver.machine import backups, founding, services
 from kvserver.machine.addresses import client_urls
 from kvserver.machine.aliases import changed_aliases, store_aliases
 from kvserver.machine.applications import Application, certificate_steps
@@ -81,6 +81,7 @@ class MachineCommand(click.Command):
         assert self.callback is not None
         ctx.obj.system.check()
         machine = Machine(ctx.obj.system)
+        backups.use_saved_proxy(machine)
         try:
             with temporary_files_in(str(machine.data_disk)):
                 self.callback(machine, **ctx.params)

@@ -7,6 +7,8 @@ backup. Each service reads its variables from a file in /etc/keydeck, such as `s
 
 from __future__ import annotations
 
+import os
+import stat
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -127,6 +129,9 @@ def save_settings(machine: Machine, settings: Settings) -> None:
 def _configure_clients(machine: Machine, state: State) -> list[str]:
     settings = state.settings
     endpoints = client_urls(settings.addresses)
+    proxy = backups.proxy_in(os.environ) if settings.backup_url.startswith("s3:") else {}
+    if not proxy.items() <= machine.variables("kvctl").items():
+        print(f"  Saving this shell's proxy for S3 in {machine.etc}.")
     # `kvctl doctor` and the console check the backup, and look for a second cluster.
     monitored = {
         "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
@@ -134,6 +139,7 @@ def _configure_clients(machine: Machine, state: State) -> list[str]:
         "KEYDECK_FORMER_ENDPOINTS": client_urls(settings.former_addresses),
         "KEYDECK_BACKUP_URL": settings.backup_url,
         **backups.credentials_in(settings.backup),
+        **proxy,
     }
     kvctl = client_variables(machine.etc, "root", endpoints)
     kvctl["KEYDECK_CONSOLE_ADDRESS"] = settings.console_address
@@ -144,7 +150,7 @@ def _configure_clients(machine: Machine, state: State) -> list[str]:
     console = {"KEYDECK_CLUSTER_CERTIFICATES": f"{machine.etc}/console"}
     if _replace_shared_variables(machine, "console", console | monitored):
         changed.append(CONSOLE)
-    backup = settings.backup | client_variables(machine.etc, "backup", endpoints)
+    backup = settings.backup | proxy | client_variables(machine.etc, "backup", endpoints)
     backup["BACKUP_METRICS"] = Endpoint(state.address, BACKUP_METRICS_PORT).target
     if _replace_shared_variables(machine, "backup", backup) and settings.backup:
         changed.append(BACKUP)
@@ -205,6 +211,8 @@ def install(machine: Machine, state: State) -> Step:
 
     def run() -> None:
         save_state(machine, state)
+        # The user may have created this directory, with a umask that excludes the services.
+        machine.etc.chmod(machine.etc.stat().st_mode | stat.S_IXOTH)
         own = server_variables(machine.etc, state.name, state.address)
         machine.set_variables("server", state.settings.server_variables | own)
         create_users(machine)

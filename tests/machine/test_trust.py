@@ -70,6 +70,29 @@ def test_other_variables_stay_on_their_machine(installed: LocalSystem) -> None:
     assert "HTTPS_PROXY" in machine.variables("backup")
 
 
+def test_shells_proxy_is_kept_only_for_a_backup_in_s3(installed: LocalSystem, monkeypatch) -> None:
+    machine = installed.machine
+    monkeypatch.setenv("https_proxy", "http://proxy")
+    services.save_settings(machine, replace(machine.state.settings, backup={}))
+    assert "https_proxy" not in machine.variables("kvctl")
+    backup = {"BACKUP_URL": "s3://bucket/folder"}
+    services.save_settings(machine, replace(machine.state.settings, backup=backup))
+    for program in ("kvctl", "console", "backup"):
+        assert machine.variables(program)["https_proxy"] == "http://proxy"
+
+    monkeypatch.delenv("https_proxy")  # as sudo does
+    installed.keydeck("leave --force --dry-run")
+    assert "http://proxy" not in installed.invitation()
+    assert os.environ["https_proxy"] == "http://proxy"
+
+
+def test_services_can_enter_a_directory_of_settings_made_by_hand(installed: LocalSystem) -> None:
+    machine = installed.machine
+    machine.etc.chmod(0o750)
+    run_steps([services.install(machine, machine.state)])
+    assert machine.etc.stat().st_mode & 0o777 == 0o751
+
+
 def test_shared_location_without_a_backup_is_not_given_to_the_service(installed, tmp_path) -> None:
     settings = replace(installed.machine.state.settings, backup={"BACKUP_URL": f"{tmp_path}/.ssh"})
     with pytest.raises(CommandFailed, match="can't continue the cluster's backup"):
