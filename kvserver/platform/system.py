@@ -49,6 +49,8 @@ if sys.platform == "linux":
     _PUNCH_HOLE = 0x03  # FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE
     _F_OFD_SETLK = 37  # `fcntl` lacks it if it was built for an old glibc
     _PR_SET_PDEATHSIG = 1
+    _CAPABILITY_VERSION_3 = 0x20080522
+    _CAP_DAC_READ_SEARCH = 1 << 2
 
     def sync(handle: int) -> None:
         """Make a file or a directory durable."""
@@ -112,6 +114,15 @@ if sys.platform == "linux":
         """Request SIGTERM for this process when the thread that started it exits."""
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
 
+    def keep_right_to_read() -> None:
+        """After root has called `os.seteuid`, let this thread and its new threads still read all
+        files. Does nothing if root lacks that capability, as in many containers."""
+        header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
+        sets = (ctypes.c_uint32 * 6)()  # effective, permitted and inheritable, in two halves
+        if _LIBC.capget(header, sets) == 0:
+            sets[0] = sets[1] & _CAP_DAC_READ_SEARCH
+            _LIBC.capset(header, sets)
+
 else:
     BAD_SECTOR = (errno.EIO, errno.EBADMSG)
     POWER_SIGNALS = ()
@@ -153,3 +164,6 @@ else:
 
     def end_with_parent() -> None:
         """Do nothing, because macOS can't signal a process when its parent exits."""
+
+    def keep_right_to_read() -> None:
+        """Do nothing, because macOS has no capabilities."""

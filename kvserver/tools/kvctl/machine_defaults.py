@@ -29,9 +29,13 @@ def caller_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in _added_names}
 
 
+def has_machine_defaults() -> bool:
+    return os.path.exists(KVCTL_DEFAULTS)
+
+
 def require_readable_defaults() -> None:
     """Raise `CommandFailed` if this machine has defaults that this account can't read."""
-    if os.path.exists(KVCTL_DEFAULTS) and not os.access(KVCTL_DEFAULTS, os.R_OK):
+    if has_machine_defaults() and not os.access(KVCTL_DEFAULTS, os.R_OK):
         raise CommandFailed(
             f"this account has no permission to read {KVCTL_DEFAULTS}, which names this machine's "
             "cluster: run the command with sudo, or choose a cluster with --endpoints"

@@ -25,6 +25,7 @@ from kvserver.tools.cli.printing import quoted, unquoted
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
 from kvserver.tools.kvutl.options import path_argument, utl_command
+from kvserver.tools.kvutl.owner import refuse_unsafe_links
 
 FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
 
@@ -111,6 +112,7 @@ def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
     path = database_path(path_argument(arguments, "compact"))
     if os.path.lexists(output):
         raise CommandFailed(f"{output} exists already: choose another output path")
+    refuse_unsafe_links(output)
     write_compact_copy(path, output, is_synced=not no_sync)
     before = os.path.getsize(path)
     after = os.path.getsize(output)

@@ -58,7 +58,6 @@ from kvserver.tools.kvutl.database import (
     refuse_wrong_wal_dir,
 )
 from kvserver.tools.kvutl.options import path_argument, utl_command
-from kvserver.tools.kvutl.owner import as_owner_of
 
 PROBLEMS_MAX = 20
 SELF_REPAIR = Remedy(
@@ -74,11 +73,6 @@ SELF_REPAIR = Remedy(
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 def check(arguments: tuple[str, ...], wal_dir: str) -> None:
     path = path_argument(arguments, "check")
-    with as_owner_of(path):
-        _check(path, wal_dir)
-
-
-def _check(path: str, wal_dir: str) -> None:
     problems: list[str] = []
     for problem in _problems(path, wal_dir):
         problems.append(problem)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import NamedTuple, Protocol
 
 from kvserver.errors import FatalError
@@ -30,7 +30,7 @@ from kvserver.storage.filesystem import FileSystem, RealFileSystem, read_or_empt
 from kvserver.storage.member_record import MemberRecord
 from kvserver.storage.wal.segment import has_segments
 from kvserver.tools.cli.arguments import CommandFailed
-from kvserver.tools.kvutl.owner import as_owner_of
+from kvserver.tools.kvutl.owner import refuse_unsafe_links
 
 COMPRESSION_MAGICS = {
     b"\x1f\x8b": "gzip",
@@ -77,9 +77,9 @@ def data_directory(path: str, wal_dir: str = "") -> DataDir:
     """Return the paths of a data directory that is to be read. Raises `DataDirError` if `path` is
     a directory in an unknown format, or is one level above or below a data directory."""
     layout = DataDir.at(path, wal_dir)
-    with as_owner_of(path):
-        reject_unknown_format(RealFileSystem(), layout)
-        reject_wrong_level(RealFileSystem(), layout)
+    refuse_unsafe_links(layout.member, layout.wal)
+    reject_unknown_format(RealFileSystem(), layout)
+    reject_wrong_level(RealFileSystem(), layout)
     return layout
 
 
@@ -104,7 +104,7 @@ def refuse_compressed(path: str) -> None:
     """Raise `CommandFailed` if `path` is a compressed file, or `OSError` if it can't be read."""
     if not os.path.isfile(path):
         return
-    with as_owner_of(path), open(path, "rb") as file:
+    with open(path, "rb") as file:
         head = file.read(max(map(len, COMPRESSION_MAGICS)))
     for magic, program in COMPRESSION_MAGICS.items():
         if head.startswith(magic):
@@ -120,14 +120,8 @@ def database_path(path: str) -> str:
 def open_database(path: str) -> Iterator[Database]:
     """Open a database file, a snapshot or the database of a data directory. Raises CommandFailed
     for a file of another kind, or a snapshot with a wrong digest."""
-    with ExitStack() as files:
-        with as_owner_of(path):
-            database = files.enter_context(_open_file(database_path(path)))
-        yield database
-
-
-@contextmanager
-def _open_file(path: str) -> Iterator[Database]:
+    path = database_path(path)
+    refuse_unsafe_links(path)
     os.stat(path)  # reports a missing file
     refuse_compressed(path)
     head = read_or_empty(RealFileSystem(), path, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))

@@ -59,7 +59,6 @@ from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import Database, data_directory, open_database
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.tools.kvutl.options import utl_command
-from kvserver.tools.kvutl.owner import as_owner_of
 from kvserver.wire.internal_request import decode_internal_request
 from kvserver.wire.wal_frame import RecordType
 
@@ -256,12 +255,10 @@ def dump_logs(
     if raw:
         if start_index or end_index or stream_decoder or entry_type != ALL_ENTRY_TYPES:
             bad_arguments("--raw prints every record, and can only be combined with --wal-dir")
-        with as_owner_of(path):
-            write_lines(_raw_line(kind, data) for kind, data in _wal_records(layout.wal, 0))
+        write_lines(_raw_line(kind, data) for kind, data in _wal_records(layout.wal, 0))
         write_lines(["EOF: All entries were processed."])
         return
-    with as_owner_of(path):
-        log = _read_log(layout, start_index)
+    log = _read_log(layout, start_index)
     entries = [entry for entry in log.contents.entries if not end_index or entry.index < end_index]
     write_lines(_header_lines(log, entries, start_index))
     selected_entries = [entry for entry in entries if any(_has_type(entry, name) for name in types)]

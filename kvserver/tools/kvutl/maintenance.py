@@ -35,7 +35,7 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.kvutl.buckets import write_compact_copy
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.options import UtlSettings, path_argument, utl_command
-from kvserver.tools.kvutl.owner import as_owner_of
+from kvserver.tools.kvutl.owner import refuse_unsafe_links, writing_as_owner
 from kvserver.wire.key_value import decode_kv
 
 RETRY_SECONDS = 0.1
@@ -59,6 +59,7 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
                 raise
         threading.Event().wait(RETRY_SECONDS)
     try:
+        refuse_unsafe_links(layout.member, layout.wal)  # the member may have made some meanwhile
         yield
     finally:
         lock.release()
@@ -79,7 +80,7 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
     fs = RealFileSystem()
     layout = DataDir.at(data_dir)
     with (
-        as_owner_of(data_dir),
+        writing_as_owner(layout),
         locked(layout, settings.timeout),
         etcd_excluded(fs, layout),
         replacing_database(fs, layout) as copy,
@@ -244,7 +245,7 @@ def migrate(
     limits = Limits(quota_bytes, max_learners, drops_v2_keys=v2_deprecation != "write-only")
     fs = RealFileSystem()
     layout = DataDir.at(data_dir, wal_dir)
-    with as_owner_of(data_dir), locked(layout, settings.timeout):
+    with writing_as_owner(layout), locked(layout, settings.timeout):
         current_program = "etcd" if holds_etcd_database(fs, layout) else "keydeck"
         if program == current_program:
             print(f"{data_dir} is already in the format of {program}.")

@@ -46,7 +46,7 @@ from kvserver.tools.cli.printing import quoted
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
 from kvserver.tools.kvutl.options import path_argument, utl_command
-from kvserver.tools.kvutl.owner import as_owner_of, restore_as_owner
+from kvserver.tools.kvutl.owner import restore_as_owner
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
@@ -103,11 +103,10 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     source = data_directory(path_argument(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, random_token(), urls)
-    with as_owner_of(source.root):
-        _check_directories(fs, source, target)
-        if record := read_record(fs, source.member):
-            refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
-        set_aside = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
+    _check_directories(fs, source, target)
+    if record := read_record(fs, source.member):
+        refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
+    set_aside = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
     refuse_used_target(fs, target)
     if set_aside:
         print(
@@ -116,11 +115,9 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
         )
     with unwinding_on_signals(), ExitStack() as files:
         rows = None
-        with as_owner_of(source.root):
-            if fs.exists(source.database):
-                rows = read_rows(files.enter_context(read_lock(source.database)).fileno())
-            data = intact_data(fs, source, rows)
-        copy = files.enter_context(temporary_copy(data))
+        if fs.exists(source.database):
+            rows = read_rows(files.enter_context(read_lock(source.database)).fileno())
+        copy = files.enter_context(temporary_copy(intact_data(fs, source, rows)))
         losses = copy.losses
         bump = ClockBump(SystemClock().wall()) if losses else None
         restore_as_owner(copy.path, target, cluster, skip_hash_check=True, bump=bump)
@@ -174,7 +171,7 @@ def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None
         raise CommandFailed("--output must be outside of the damaged data directory")
     lock = os.path.join(source.member, LOCK_NAME)
     # Skip the check for a running server if the lock file is missing or read-only.
-    if os.access(lock, os.W_OK, effective_ids=True):
+    if os.access(lock, os.W_OK):
         with closing_handle(fs, fs.open(lock)) as handle:
             if not fs.lock(handle):
                 raise CommandFailed(f"{source.root!r} is in use by a server: stop it first")

@@ -18,6 +18,7 @@ from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.url_resolution import resolve_host, resolved_url
+from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import Bump, ClockBump, FixedBump
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.restore import (
@@ -35,11 +36,13 @@ from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.backup import find_moment, moment_options, restore_report
+from kvserver.tools.kvctl.connection import CtlCommand
+from kvserver.tools.kvctl.machine_defaults import has_machine_defaults
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database, refuse_compressed
 from kvserver.tools.kvutl.options import UtlSettings, path_argument
-from kvserver.tools.kvutl.owner import as_owner_of, open_backup_as_owner, restore_as_owner
+from kvserver.tools.kvutl.owner import refuse_unsafe_links, restore_as_owner
 
 BUMP_MAX = 2**62
 GROWTH_FACTOR_MAX = 1.1
@@ -51,7 +54,17 @@ GROWTH_BYTES_MAX = 4_000_000
 snapshot = Group("snapshot", help="Save, check and restore backups.")
 
 
-snapshot.add_command(save)
+@snapshot.command("save", cls=CtlCommand, arguments="<filename>", help=save.help)
+def check_and_save(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
+    if has_machine_defaults() and not ("endpoints" in settings.given or settings.discovery_srv):
+        raise CommandFailed(
+            "only kvctl knows this machine's cluster: run `kvctl snapshot save` as root, or "
+            "choose a cluster with --endpoints"
+        )
+    for path in arguments:
+        refuse_unsafe_links(path)
+    assert save.callback is not None
+    save.callback(settings, arguments)
 
 
 @snapshot.command(
@@ -64,7 +77,8 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     out = Output(settings.write_out)
     if not os.path.exists(path):
         raise CommandFailed(f"stat {path}: no such file or directory")
-    with open_backup_as_owner(path, needs_digest=False) as contents:
+    refuse_unsafe_links(path)
+    with open_backup(path, needs_digest=False) as contents:
         summary = image_status(contents)
     row = (
         f"{summary.hash:x}",
@@ -100,8 +114,9 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
 )
 def verify(arguments: tuple[str, ...]) -> None:
     path = path_argument(arguments, "snapshot verify")
+    refuse_unsafe_links(path)
     refuse_compressed(path)
-    with as_owner_of(path), open_snapshot_file(path) as file:
+    with open_snapshot_file(path) as file:
         file.verify_digest()
         file.image.check()
         revision = image_status(file.image).revision
@@ -177,6 +192,7 @@ def restore(
     fs = RealFileSystem()
     target = DataDir.at(root, wal_dir)
     refuse_used_target(fs, target)  # fail now, not after a long download
+    refuse_unsafe_links(path)
     write = partial(restore_as_owner, target=target, cluster=cluster, bump=bump)
     if "://" not in path and not os.path.isdir(path):
         if at or rev or timeline:

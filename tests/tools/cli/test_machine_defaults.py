@@ -10,17 +10,17 @@ from pathlib import Path
 from tests.support.members.servers import keydeck_server, running
 
 KVCTL = """
-import os, sys
+import importlib, os, sys
 from kvserver.tools.kvctl import machine_defaults
-from kvserver.tools.kvctl.main import main
+main = importlib.import_module(f"kvserver.tools.{sys.argv.pop(1)}.main").main
 machine_defaults.KVCTL_DEFAULTS = sys.argv.pop(1)
 os.access = lambda path, mode: bool(os.stat(path).st_mode & 0o400)  # also for root
 main()
 """
 
 
-def kvctl(defaults: Path, *arguments: str) -> str:
-    command = [sys.executable, "-c", KVCTL, defaults, *arguments]
+def kvctl(defaults: Path, *arguments: str, program: str = "kvctl") -> str:
+    command = [sys.executable, "-c", KVCTL, program, defaults, *arguments]
     done = subprocess.run(command, env=os.environ | {"OWN": "1"}, capture_output=True, text=True)
     return done.stdout + done.stderr
 
@@ -38,3 +38,10 @@ def test_unreadable_defaults_are_reported_instead_of_a_stopped_cluster(tmp_path:
     defaults = tmp_path / "kvctl.env"
     defaults.touch(mode=0)
     assert "run the command with sudo" in kvctl(defaults, "doctor")
+
+
+def test_kvutl_refers_to_kvctl_for_a_snapshot_of_the_machines_cluster(tmp_path: Path) -> None:
+    defaults = tmp_path / "kvctl.env"
+    defaults.touch()
+    arguments = ("snapshot", "save", f"{tmp_path}/saved.db", "--command-timeout=1s")
+    assert "run `kvctl snapshot save`" in kvctl(defaults, *arguments, program="kvutl")
