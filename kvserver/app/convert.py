@@ -115,15 +115,16 @@ def from_etcd(
             index = int.from_bytes(_rows(image, META).get(CONSISTENT_INDEX, b""))
         with _open_image(fs, _source_database_path(fs, layout, point, index)) as image:
             _refuse_log_of_other_cluster(image, point)
-            if not limits.drops_v2_keys:
-                # Look for keys of the v2 API by replaying the whole log into a scratch database.
-                # That database is never flushed, so it stays empty on disk.
-                with closing(LmdbBackend(new_path, map_bytes(0))) as scratch:
-                    refuse_v2_keys(_replay_membership(scratch, point, INDEX_MAX, limits))
+            # Find the latest members and the keys of the v2 API by replaying the whole log into a
+            # scratch database. That database is never flushed, so it stays empty on disk.
+            with closing(LmdbBackend(new_path, map_bytes(0))) as scratch:
+                replayed = _replay_membership(scratch, point, INDEX_MAX, limits)
+                if not limits.drops_v2_keys:
+                    refuse_v2_keys(replayed)
             with closing(LmdbBackend(new_path, map_bytes(image.size_bytes))) as backend:
                 _import(image, backend, point, limits, progress)
                 _check_quota(backend, point, limits.quota_bytes)
-                if peer_tls_problem and _has_tls_peers(backend, point):
+                if peer_tls_problem and _has_tls_peers(backend, point, replayed):
                     raise FatalError(peer_tls_problem)
         write_format(fs, layout)
     took = monotonic() - began
@@ -379,13 +380,18 @@ def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -
         )
 
 
-def _has_tls_peers(backend: LmdbBackend, point: StartingPoint) -> bool:
+def _has_tls_peers(backend: LmdbBackend, point: StartingPoint, replayed: Membership) -> bool:
     """Whether another member has a peer URL with TLS. The flags can't answer this, because
-    `--initial-cluster` doesn't list the members that joined later."""
+    `--initial-cluster` doesn't list the members that joined later.
+
+    `replayed` has the changes of the whole log. The database may lack them, because etcd 3.4 saves
+    its position in the log only with a write."""
     own_id = decode_metadata(point.contents.metadata).node_id
-    membership = Membership(backend)
-    membership.restore()
-    peers = [member for member in membership.members() if member.id != own_id]
+    stored = Membership(backend)
+    stored.restore()
+    members = {member.id: member for member in (*stored.members(), *replayed.members())}
+    members.pop(own_id, None)
+    peers = [member for member in members.values() if not replayed.is_removed(member.id)]
     return any(url.startswith(("https:", "unixs:")) for peer in peers for url in peer.peer_urls)
 
 
