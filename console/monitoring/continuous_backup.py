@@ -71,13 +71,16 @@ class BackupState:
 
 def backup_state(cluster: Cluster) -> BackupState:
     setting = ContinuousBackup.of(cluster)
+    users_problem = ""
     try:
         periods = continuous_backup.periods(cluster)
+        if periods and setting.is_on:
+            users_problem = periods[-1].users_problem(now().timestamp())
     except (BackupError, OSError) as error:
         return BackupState(setting, [], str(error), is_readable=False)
-    return BackupState(
-        setting, _spans(periods), setting.error or _ambiguous_timeline_error(periods)
-    )
+    # A backup that the console runs has an error with the cause of `users_problem`.
+    error = "; ".join(filter(None, (setting.error, users_problem)))
+    return BackupState(setting, _spans(periods), error or _ambiguous_timeline_error(periods))
 
 
 def _ambiguous_timeline_error(periods: list[Period]) -> str:

@@ -33,6 +33,8 @@ STEP_BACK_SECONDS_MIN = 3.0
 UNOBSERVED_SECONDS_MAX = 60.0
 """A pause of the backup counts as a gap if it is longer than this and the cluster changed during
 it."""
+UNCOPIED_USERS_SECONDS_MAX = 600.0
+"""A backup counts as failed if a change of users has waited longer than this for a copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +218,26 @@ class Period:
             if until > since and (is_long or was_clock_wrong):
                 gaps.append((since, until))
         return [(since, until) for since, until in gaps if since < self.end]
+
+    def users_problem(self, now: float) -> str:
+        """Return an error text if a change of users has waited too long for any later copy of them,
+        or else "". `now` is a Unix time. Raises `TargetError`."""
+        waiting_since = now
+        for series in reversed(self.series):
+            files = format.list_users(self.target, series.name)
+            copied = max((file.state for file in files if file.is_copy), default=None)
+            for file in files:
+                if copied is None or file.state > copied:
+                    waiting_since = min(waiting_since, file.until.time)
+            if copied is not None:
+                break
+        if now - waiting_since <= UNCOPIED_USERS_SECONDS_MAX:
+            return ""
+        return (
+            "snapshots are failing or too slow, so the users haven't been copied since they "
+            f"changed at {time_text(waiting_since)}. A restore of the newest state would take "
+            "away all users' passwords and roles"
+        )
 
     def changes_after(self, revision: int) -> Iterator[ChangesFile]:
         """Yield the files with the changes after `revision`, in order. Stop where a revision is

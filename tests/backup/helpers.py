@@ -26,7 +26,7 @@ from kvserver.backup import (
 )
 from kvserver.backup.format import Changes, Head, Origin, Point, StoredSnapshot
 from kvserver.backup.target import Directory
-from kvserver.backup.users import users_in
+from kvserver.backup.users import AuthVersion, Users, users_in
 from kvserver.client import Client
 from kvserver.errors import BackupError
 from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
@@ -215,6 +215,17 @@ def write_series(
         format.write_changes(target, series, first, 0, changes)
     format.write_head(target, origin, Head(revisions[-1], times[revisions[-1]] + 5, revisions[-1]))
     return series
+
+
+def write_users_files(target: Target, series: str, events: str) -> None:
+    """Write the users files of a series. In `events`, "3@100" is a change to the version 3 at the
+    Unix time 100, and "3" is a copy of that version."""
+    for index, event in enumerate(events.split()):
+        revision, _, time = event.partition("@")
+        state = format.UsersState(series, 0, AuthVersion(int(revision), True))
+        point = Point.at(0, int(time or 0))
+        file = format.UsersFile(index, state, point, point, is_copy=not time)
+        format.write_users(target, file, Users.of(state.version, [], []))
 
 
 def _image(revision: int, value: str, lease: lease_pb2.Lease | None) -> bytes:

@@ -1,4 +1,5 @@
-"""A restore never has a password that the cluster didn't have at that moment."""
+"""A restore never has a password that the cluster didn't have at that moment, and a backup that
+lacks the current users is reported."""
 
 from __future__ import annotations
 
@@ -8,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.backup import format, open_target, read_catalog, snapshot_file
+from kvserver.backup import format, open_target, read_catalog, snapshot_file, time_text
 from kvserver.backup.format import Point, UsersFile, UsersState
 from kvserver.backup.users import AuthVersion, Users, users_in
 from kvserver.proto.auth_pb2 import Permission, Role, User
 from kvserver.storage.bbolt.digest import open_snapshot_file
-from tests.backup.helpers import write_series
+from tests.backup.helpers import write_series, write_users_files
 
 T = 1_800_000_000
 
@@ -67,3 +68,34 @@ def test_restored_password_is_that_of_its_moment_or_none(seed: int, tmp_path: Pa
         assert found == passwords or restored.notes
         kept.append(len(found))
     assert 3 in kept and kept[-1] == 0
+
+
+@pytest.mark.parametrize(
+    ("series", "reported_change"),
+    [
+        ([""], None),
+        (["2@10 2"], None),
+        (["2@10 2 3@401"], None),
+        (["2@10 2 3@399"], 399),
+        (["2@10 2 3@300 4@990"], 300),
+        (["2@10 2 3@300 4@990 4"], None),
+        (["2@10 2 3@300 4@390 5@990 3"], 390),
+        (["2@10 2 3@300 4@500 5@990 3"], None),
+        (["2@10 2 3@300", "3@700", "3@990"], 300),
+        (["2@10 2 3@300", "3@700 3", "3@990"], None),
+    ],
+)
+def test_oldest_change_of_users_without_a_later_copy_is_reported_after_ten_minutes(
+    series: list[str], reported_change: int | None, tmp_path: Path
+) -> None:
+    target = open_target(str(tmp_path))
+    name = write_series(target, 10, range(2, 3), snapshots=[2])
+    write_users_files(target, name, series[0])
+    for events in series[1:]:  # the backup was restarted
+        name = write_series(target, 20, range(2, 3), snapshots=[], continues=True)
+        write_users_files(target, name, events)
+    problem = read_catalog(target).newest().users_problem(now=1000)
+    if reported_change is None:
+        assert not problem
+    else:
+        assert time_text(reported_change) in problem

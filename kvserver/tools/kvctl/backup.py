@@ -431,6 +431,8 @@ def verify(
     moment = find_moment(arguments[0], at, rev, timeline)
     if not (at or rev):
         check_newest_snapshots(catalog.of_timeline(timeline) if timeline else catalog)
+        if problem := moment.period.users_problem(SystemClock().wall()):
+            raise CommandFailed(f"the backup is incomplete: {problem}")
     with unwinding_on_signals():
         restored = verify_moment(moment)
     data = {

@@ -144,6 +144,7 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
         catalog = in_thread(lambda: read_catalog(open_target(url))).result(BACKUP_READ_SECONDS)
         period = catalog.newest()
         moment = period.at_revision(period.last_revision)
+        users_problem = period.users_problem(SystemClock().wall())
     except (KeydeckError, TimeoutError) as error:
         reason = str(error) or f"no response for {BACKUP_READ_SECONDS} s"
         summary = f"The backup at {url} can't be read: {reason}"
@@ -162,6 +163,9 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
     summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
+    if users_problem:
+        summary = f"The backup at {url} is incomplete: {users_problem}."
+        return Finding("backup-failed", Severity.DANGER, "Backup failed", summary, advice)
     # `candidates` has one period for each timeline. With several, the user must choose.
     if len(catalog.candidates) > 1:
         ended_period = catalog.candidates[-2]

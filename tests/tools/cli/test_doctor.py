@@ -24,9 +24,10 @@ from kvserver.admin.health.metrics import LATENCIES, Metrics
 from kvserver.backup import delete_timeline, open_target
 from kvserver.client import Client
 from kvserver.tools.kvctl import doctor
-from tests.backup.helpers import write_series
+from tests.backup.helpers import write_series, write_users_files
 from tests.support.access.certificates import Authority
 from tests.support.members.in_process import running
+from tests.tools.cli.calling import call
 
 
 def test_quota_is_read_from_the_metrics_if_the_status_lacks_it(server, monkeypatch) -> None:
@@ -129,6 +130,24 @@ def test_timeline_that_has_ended_is_a_finding_until_it_is_deleted(tmp_path: Path
     assert "ended at revision 116" in doctor.check_backup(target.url).summary
     delete_timeline(target, 1, time.time())
     assert doctor.check_backup(target.url).id == "backup"
+
+
+def test_backup_without_the_current_users_fails_until_they_are_copied(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path / "backup"))
+    start = int(time.time()) - 705
+    series = write_series(target, start, range(2, 73), [2])
+    events = f"2@{start} 2 3@{start + 10}"
+    write_users_files(target, series, events)
+    finding = doctor.check_backup(target.url)
+    assert finding.id == "backup-failed" and "snapshots are failing" in finding.summary
+    verified = call("backup", "verify", target.url)
+    assert verified.code == 1 and "snapshots are failing" in verified.err
+    assert call("backup", "verify", target.url, "--rev=72").code == 0
+    assert call("backup", "download", target.url, str(tmp_path / "saved.db")).code == 0
+
+    write_users_files(target, series, f"{events} 3")
+    assert doctor.check_backup(target.url).id != "backup-failed"
+    assert call("backup", "verify", target.url).code == 0
 
 
 @pytest.mark.parametrize(

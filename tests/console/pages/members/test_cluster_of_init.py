@@ -17,7 +17,7 @@ from console.serving.first_start import register_connection
 from kvserver.backup import delete_timeline, open_target, save_snapshot
 from kvserver.client import Client
 from kvserver.testing.ports import free_ports
-from tests.backup.helpers import write_series
+from tests.backup.helpers import write_series, write_users_files
 from tests.console.support.pages import counts, states, texts
 from tests.support.members.servers import wait_until
 
@@ -52,6 +52,15 @@ def test_several_timelines_are_reported_until_one_is_left(local: Cluster) -> Non
     write_series(target, 2000, range(2, 3), [2], timeline=2)
     assert "a choice between timelines" in backup_state(local).error
     delete_timeline(target, 1, 3000)
+    assert backup_state(local).error == ""
+
+
+def test_users_without_a_copy_are_reported_until_they_are_copied(local: Cluster) -> None:
+    target = open_target(local.backup_url)
+    series = write_series(target, 1000, range(2, 3), [2])
+    write_users_files(target, series, "2@1000 2 3@1001")
+    assert "snapshots are failing or too slow" in backup_state(local).error
+    write_users_files(target, series, "2@1000 2 3@1001 3")
     assert backup_state(local).error == ""
 
 
