@@ -56,7 +56,7 @@ from kvserver.storage.mvcc.revision import (
     revision_key,
     tombstone_key,
 )
-from kvserver.storage.temporary import no_room, require_room, room_bytes, temporary_directory
+from kvserver.storage.temporary import NoRoom, Room, no_room, require_room, temporary_directory
 
 UNKNOWN_TTL_SECONDS = 365 * 86400
 UNKNOWN_LOCK_TTL_SECONDS = 60
@@ -125,19 +125,24 @@ def snapshot_file(moment: Moment, *, drops_history: bool = False) -> Iterator[tu
     callers restore the snapshot."""
     directory = temporary_directory()
     download_bytes = moment.snapshot.size_bytes
-    if download_bytes > room_bytes(directory):
+    if not Room(directory).fits(download_bytes):
         raise no_room(directory, 2 * download_bytes + NEW_LOG_BYTES)
     writer = ImageWriter()
     with temporary_file() as file:
         with open_state(moment) as state:
-            # Only reading the changes shows the result's size. If it doesn't fit, count the rest.
             pages = _pages(state, writer, drops_history=drops_history)
+            size_bytes = 0
             for data in pages:
-                if len(data) > room_bytes(directory):
-                    rest_bytes = len(data) + sum(map(len, pages))
-                    later_bytes = file.tell() + rest_bytes + NEW_LOG_BYTES - download_bytes
-                    raise no_room(directory, rest_bytes + max(later_bytes, 0))
-                file.write(data)
+                size_bytes += len(data)
+                try:
+                    file.write(data)
+                except NoRoom:
+                    # Only reading all changes shows the result's size. That is slow, so free the
+                    # disk first.
+                    os.ftruncate(file.fileno(), 0)
+                    size_bytes += sum(map(len, pages))
+                    later_bytes = size_bytes + NEW_LOG_BYTES - download_bytes
+                    raise no_room(directory, size_bytes + max(later_bytes, 0)) from None
             restored = _finish(state, writer, file)
         file.seek(0)
         yield f"/dev/fd/{file.fileno()}", restored
@@ -187,7 +192,8 @@ def hash_kv(moment: Moment, compact_revision: int) -> int:
 @contextmanager
 def open_state(moment: Moment) -> Iterator[State]:
     """Download the snapshot of a moment, and yield its state. If the snapshot is damaged, try the
-    older snapshots. Raises `Damaged` if none is usable, or `TargetError`."""
+    older snapshots. Raises `Damaged` if none is usable, `NoRoom`, or `TargetError`."""
+    room = Room(temporary_directory())
     while True:
         with temporary_file() as file, key_table() as lease_of:
             try:
@@ -196,7 +202,7 @@ def open_state(moment: Moment) -> Iterator[State]:
                 moment = moment.from_older_snapshot(damage)
                 continue
             try:
-                yield State(moment, image, lease_of)
+                yield State(moment, image, lease_of, room)
             except (ImageError, DecodeError) as error:
                 raise _damaged(moment, str(error)) from None
             return
@@ -224,12 +230,13 @@ def _damaged(moment: Moment, reason: str) -> Damaged:
 class State:
     """The tables of a snapshot, moved forwards or backwards to a moment."""
 
-    def __init__(self, moment: Moment, image: Image, lease_of: KeyTable[int]) -> None:
+    def __init__(self, moment: Moment, image: Image, lease_of: KeyTable[int], room: Room) -> None:
         self.notes = list(moment.notes)
         self.lease_of = lease_of
         """The lease of each key that exists, or 0."""
         self.moment = moment
         self.image = image
+        self._room = room
         self._ttls: dict[int, set[int]] = {}
         """The TTLs in seconds that were recorded for each lease ID."""
 
@@ -261,12 +268,17 @@ class State:
                 yield position, kv_pb2.KeyValue.FromString(record)
 
     def records(self, files: Sequence[ChangesFile], last: int) -> Iterator[list[Pair]]:
-        """Yield the records of the snapshot and of `files`, up to the revision `last`."""
+        """Yield the records of the snapshot and of `files`, up to the revision `last`.
+
+        Callers fill temporary tables with the keys, so this raises `NoRoom` when the disk has only
+        its reserve left."""
         end = bound_after(last)
         for pairs in dict(self.image.tables()).get(tables.KEY.encode(), ()):
+            self._room.check()
             yield [(position, record) for position, record in pairs if position < end]
         reached = self.moment.snapshot.revision
         for file, changes in zip(files, self._changes(files), strict=True):
+            self._room.check()
             for lease, ttl in changes.ttl_seconds.items():
                 self._ttls.setdefault(lease, set()).add(ttl)
             yield list(_records(changes.events, reached + 1, last))

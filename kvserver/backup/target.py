@@ -23,7 +23,7 @@ from kvserver.backup.errors import Damaged, TargetError
 from kvserver.errors import READ_ONLY_ADVICE
 from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
-from kvserver.storage.temporary import NoRoom, temporary_directory
+from kvserver.storage.temporary import NoRoom, Room, temporary_directory
 
 URL_OPTIONS = ("endpoint", "region")
 PARTIAL = re.compile(r".*/\.keydeck-partial-(?P<time>\d+)-\w+")
@@ -212,10 +212,10 @@ def temporary_space() -> Iterator[None]:
 
 @contextmanager
 def temporary_file() -> Iterator[BinaryIO]:
-    """Yield a file without a name in the temporary directory. Raises `NoRoom` if there is no space
-    for this file. Errors of the caller's other files aren't converted."""
+    """Yield a file without a name in the temporary directory. A write raises `NoRoom` instead of
+    using the disk's reserve. Errors of the caller's other files aren't converted."""
     with temporary_space():
-        raw = _TemporaryFile(_unnamed_descriptor(), "r+b")
+        raw = _TemporaryFile()
     with io.BufferedRandom(raw) as file:
         yield file
 
@@ -226,7 +226,12 @@ def _unnamed_descriptor() -> int:
 
 
 class _TemporaryFile(io.FileIO):
+    def __init__(self) -> None:
+        self._room = Room(temporary_directory())
+        super().__init__(_unnamed_descriptor(), "r+b")
+
     def write(self, data: Any) -> int:
+        self._room.check(len(data))
         with temporary_space():
             return super().write(data)
 

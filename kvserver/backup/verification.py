@@ -20,12 +20,12 @@ from kvserver.backup.errors import Damaged
 from kvserver.backup.restore import Restored, copies_around, read_records, snapshot_file
 from kvserver.backup.target import Target, temporary_space
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.bbolt.restore import NewCluster, restore, restored_bytes
+from kvserver.storage.bbolt.restore import NEW_LOG_BYTES, NewCluster, restore, restored_bytes
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone
-from kvserver.storage.temporary import require_room, temporary_directory
+from kvserver.storage.temporary import Room, require_room, temporary_directory
 
 CLUSTER = NewCluster("default", {"default": ("http://localhost:2380",)}, "verify")
 
@@ -80,10 +80,15 @@ def _restore(moment: Moment) -> Restored:
         layout = DataDir.at(directory)
         try:
             require_room(temporary_directory(), restored_bytes(path))
-            restore(RealFileSystem(), path, layout, CLUSTER)
+            restore(RealFileSystem(), path, layout, CLUSTER, on_progress=_check_room)
         except ImageError as error:
             raise Damaged(f"{moment.snapshot.name} can't be restored: {error}") from None
         return replace(restored, size_bytes=os.path.getsize(layout.database))
+
+
+def _check_room(_done_bytes: int, _total_bytes: int) -> None:
+    """Stop a restore that outgrows its estimate while the log, which comes last, still fits."""
+    Room(temporary_directory()).check(NEW_LOG_BYTES)
 
 
 def listed_problems(catalog: Catalog) -> Iterator[str]:

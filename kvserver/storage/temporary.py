@@ -68,16 +68,31 @@ def _set_sqlite_directory(directory: str) -> None:
         database.execute(f"PRAGMA temp_store_directory = '{quoted}'")
 
 
-def room_bytes(directory: str) -> int:
-    """Return how much may be written to a directory. A reserve is left for other programs, unless
-    the disk is already almost full."""
-    free_bytes = shutil.disk_usage(directory).free
-    return free_bytes - min(SNAPSHOT_DISK_RESERVE_BYTES, free_bytes // 2)
+class Room:
+    """The free space of a directory, less a reserve for other programs. On a disk that is already
+    almost full, the reserve is half of the free space.
+
+    Create it before writing: a reserve that was computed again would shrink with every write."""
+
+    def __init__(self, directory: str) -> None:
+        self.directory = directory
+        self._reserve_bytes = min(SNAPSHOT_DISK_RESERVE_BYTES, self._free_bytes() // 2)
+
+    def fits(self, size_bytes: int) -> bool:
+        return size_bytes <= self._free_bytes() - self._reserve_bytes
+
+    def check(self, size_bytes: int = 0) -> None:
+        """Raise `NoRoom` unless the next `size_bytes` of a file of unknown size fit."""
+        if not self.fits(size_bytes):
+            raise NoRoom(self.directory)
+
+    def _free_bytes(self) -> int:
+        return shutil.disk_usage(self.directory).free
 
 
 def require_room(directory: str, size_bytes: int) -> None:
     """Raise `NoRoom` unless `size_bytes` more fit into `directory`."""
-    if size_bytes > room_bytes(directory):
+    if not Room(directory).fits(size_bytes):
         raise no_room(directory, size_bytes)
 
 

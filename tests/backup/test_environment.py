@@ -12,7 +12,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -23,13 +23,14 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from kvserver.backup import Target, TargetError, bucket, open_target, source, target
+from kvserver.backup import Target, TargetError, bucket, format, open_target, source, target
 from kvserver.client import Client
 from kvserver.client.config import ClientConfig
 from kvserver.errors import BackupError
 from kvserver.proto import rpc_pb2
 from kvserver.storage import temporary
-from kvserver.storage.bbolt import restore
+from kvserver.storage.bbolt import importer, restore
+from kvserver.tools.kvutl import owner
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.backup.helpers import write_series
 from tests.support.access.certificates import Authority
@@ -225,6 +226,56 @@ def test_missing_room_is_estimated(url: str, monkeypatch, command, free_bytes, m
     assert f"/tmp: free up about {missing} there" in call(*command.format(url).split()).err
 
 
+class SmallDisk:
+    """Stands for the disk of TMPDIR. The open files there use its space."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
+        self.lowest_free_bytes = size_bytes
+
+    def usage(self, directory: str) -> SimpleNamespace:
+        files = [link for link in Path("/proc/self/fd").iterdir() if link.is_file()]
+        used = [file for file in files if file.resolve().is_relative_to(directory)]
+        free_bytes = self.size_bytes - sum(file.stat().st_blocks * 512 for file in used)
+        self.lowest_free_bytes = min(self.lowest_free_bytes, free_bytes)
+        return SimpleNamespace(free=free_bytes)
+
+
+@pytest.mark.parametrize(
+    ("revisions", "value_bytes"), [(1, 2_500_000), (40, 200_000)], ids=["snapshot", "changes"]
+)
+def test_temporary_copy_leaves_the_reserve_free(url, monkeypatch, revisions, value_bytes) -> None:
+    write_series(open_target("large"), 1000, range(2, 2 + revisions), [2], "v" * value_bytes)
+    disk = SmallDisk(8_000_000)
+    monkeypatch.setattr(shutil, "disk_usage", disk.usage)
+    assert "/tmp: free up about" in call("backup", "verify", "large").err
+    assert disk.lowest_free_bytes >= 3_990_000  # half of so small a disk, less a partial block
+    assert kvutl(["snapshot", "restore", url, "--data-dir=data"]) == 0
+
+
+@pytest.mark.parametrize("command", ["get k --backup={}", "backup verify {} --all"])
+def test_reading_stops_if_other_files_use_up_the_room(url, monkeypatch, command: str) -> None:
+    disk = SmallDisk(10**9)
+    read_changes = format.read_changes
+
+    def fill_disk(*arguments):
+        disk.size_bytes = 10**7
+        return read_changes(*arguments)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk.usage)
+    monkeypatch.setattr(format, "read_changes", fill_disk)
+    assert "/tmp: free up space there" in call(*command.format(url).split()).err
+
+
+def test_check_stops_if_the_restored_database_outgrows_its_estimate(url, monkeypatch) -> None:
+    disk = SmallDisk(10**9)
+    monkeypatch.setattr(shutil, "disk_usage", disk.usage)
+    monkeypatch.setattr(importer, "FLUSH_ROWS", 1)
+    monkeypatch.setattr(importer.Importer, "flush", lambda _: setattr(disk, "size_bytes", 10**8))
+    assert "too little space" in call("backup", "verify", url).err
+    assert not os.listdir("tmp")
+
+
 def test_copies_go_to_var_tmp_if_it_is_writable(monkeypatch, tmp_path: Path) -> None:
     monkeypatch.delenv("TMPDIR", raising=False)
     monkeypatch.setattr(temporary, "DEFAULT_DIRECTORY", str(tmp_path / "var-tmp"))
@@ -247,6 +298,15 @@ def test_interrupted_restore_leaves_nothing_and_can_be_repeated(url: str, monkey
     Path("data/restoring/member/snap").mkdir(parents=True)  # as after SIGKILL
     Path("data/restoring/member/snap/db").write_text("half")
     assert kvutl(words) == 0 and os.listdir("data") == ["member"]
+
+
+def test_root_restores_no_corrupt_snapshot_for_another_user(url: str, monkeypatch) -> None:
+    [snapshot] = Path(url).glob("snapshots/*")
+    Path("corrupt.db").write_bytes(snapshot.read_bytes()[:-32] + bytes(32))
+    monkeypatch.setattr(owner, "_foreign_owner", lambda *paths: os.stat("."))
+    monkeypatch.setattr(owner, "writing_as_owner", nullcontext)
+    result = call("snapshot", "restore", "corrupt.db", "--data-dir=data", program=kvutl)
+    assert "expected sha256" in result.err and not Path("data").exists()
 
 
 def test_endpoint_that_a_variable_would_override_is_refused(monkeypatch) -> None:
