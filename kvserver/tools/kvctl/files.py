@@ -193,6 +193,7 @@ def _write(kvs: Iterable[kv_pb2.KeyValue], file_format: str, file: IO[bytes]) ->
     help="the file format (default: from the file name)",
 )
 @LEASED_OPTION
+@Switch.option("--only-new", help="store only the keys that don't exist, and change no other key")
 @Switch.option("--dry-run", help="only print the preview")
 @Switch.option("--yes", "-y", help="don't ask for confirmation")
 def import_keys(
@@ -200,6 +201,7 @@ def import_keys(
     arguments: tuple[str, ...],
     file_format: str | None,
     leased: Leased,
+    only_new: bool,
     dry_run: bool,
     yes: bool,
 ) -> None:
@@ -212,7 +214,8 @@ def import_keys(
     connection = Connection(settings)
     try:
         with nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
-            differing = _differing_entries(connection, read_entries(file, file_format))
+            entries = read_entries(file, file_format)
+            differing = _differing_entries(connection, entries, only_new=only_new)
             changes = restoring_changes(connection, differing, leased)
     except KeyFileError as error:
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
@@ -237,10 +240,11 @@ def import_keys(
 
 
 def _differing_entries(
-    connection: Connection, entries: Iterable[KeyFileEntry]
+    connection: Connection, entries: Iterable[KeyFileEntry], *, only_new: bool
 ) -> Iterator[tuple[bytes, bytes, int, int]]:
     """Yield (key, value, lease, current mod_revision) for each entry whose key is missing in the
-    cluster or has another value. Print a warning for each key that now has a different lease."""
+    cluster or has another value. Print a warning for each key that now has a different lease.
+    With `only_new`, existing keys are skipped."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
         response = connection.client.txn(then=[Get(entry.key) for entry in group])
@@ -248,6 +252,8 @@ def _differing_entries(
             kvs = operation.response_range.kvs
             if not kvs:
                 yield entry.key, entry.value, entry.lease, 0
+                continue
+            if only_new:
                 continue
             current = kvs[0]
             if current.lease not in (0, entry.lease):

@@ -318,7 +318,7 @@ def _export_advice(prefix: str, deletion_revisions: set[int]) -> str:
             f" The deletions continued until revision {last}; keys that were written meanwhile "
             "need a later --rev."
         )
-    return f"{text} When there is room, run `kvctl import deleted.ndjson`"
+    return f"{text} When there is room, run `kvctl import --only-new deleted.ndjson`"
 
 
 def _require_room(connection: Connection, changes: Sequence[Change], advice: str) -> None:

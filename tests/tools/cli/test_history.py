@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -83,3 +84,19 @@ def test_undelete_that_does_not_fit_names_the_export(tmp_path: Path, monkeypatch
         failure = call(endpoint, "undelete", "/a/0/", "--prefix", "--yes").err
         assert f"{KEYS} of {KEYS} keys remain" in failure and "kvctl export --rev" in failure
         assert "Compact" not in failure
+
+
+def test_undelete_advice_keeps_existing_keys(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with running(keydeck_server(tmp_path / "data")) as server, server.client() as client:
+        endpoint = f"--endpoints={server.endpoint}"
+        client.txn([], [Put(key, "old") for key in ("/a/changed", "/a/deleted", "/a/recreated")])
+        client.delete("/a/deleted", "/a/z")
+        client.txn([], [Put("/a/changed", "new"), Put("/a/recreated", "new")])
+        alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=1)
+        client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 60)
+        failure = call(endpoint, "undelete", "/a/", "--prefix", "--yes").err
+        client.disarm_alarm(1, rpc_pb2.NOSPACE)
+        for command in re.findall("`kvctl (.*?)`", failure):
+            assert call(endpoint, *shlex.split(command), stdin=b"\n").code == 0
+        assert [kv.value for kv in client.iterate("/a/")] == [b"new", b"old", b"new"]
