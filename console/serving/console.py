@@ -62,7 +62,8 @@ def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
         if password and not settings.CLUSTER_ID:
             print("\n  First start. Sign in as  admin")
             print(f"  with the password        {password}")
-            print("  It is shown only once. Choose your own password after signing in.", flush=True)
+            print("  It is shown only once. Choose your own password after signing in.")
+            print("  This console has no alert recipients yet. Add them under Alerts.", flush=True)
         if endpoints:
             register_connection(name, endpoints)
     try:

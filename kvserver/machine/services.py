@@ -343,6 +343,7 @@ def _start_console(machine: Machine) -> None:
         variables = {"KEYDECK_DATA_DIR": str(machine.console_data), **machine.variables("console")}
         output = machine.system.run(PROGRAMS / "keydeck", "reset-password", variables=variables)
         print(f"  {output.splitlines()[0]}")
+        print("  This console is new, and has no alert recipients. Add them under Alerts.")
         with machine.as_owner_of(machine.console_data):
             shown.parent.mkdir(parents=True, exist_ok=True)
             shown.touch()

@@ -95,7 +95,8 @@ def test_successor_of_a_running_first_machine_continues_a_later_backup(systems, 
 
     with ThreadPoolExecutor(1) as thread:
         thread.submit(run_timer_of_m1)
-        assert "password" in m2.keydeck("join --replace m1 --discard-writes", saved)
+        output = m2.keydeck("join --replace m1 --discard-writes", saved)
+    assert "password" in output and "has no alert recipients" in output
     assert members(m2) == ["m2"]
     assert m2.machine.variables("backup")["BACKUP_KEEP"] == "720h"
     assert list(m2.root.glob("etc/keydeck.until-*/machine.json"))
