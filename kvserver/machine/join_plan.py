@@ -77,6 +77,14 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
             f"machine that replaces {candidate.replaces}"
         )
 
+    # A new member copies the leader's data, so the wrong data could gain a majority.
+    if health.is_corrupt and not (candidate.replaces or local_member):
+        raise CommandFailed(
+            "no member can be added during a CORRUPT alarm, because it may copy wrong data. "
+            "Compare the hashes with `kvctl endpoint hashkv --cluster`. If a member differs, add "
+            "`--replace NAME` to replace it. If all agree, run `kvctl alarm disarm` and join again"
+        )
+
     remove_first, remove_last = _removals(local_member, replaced, is_voter=is_voter)
 
     staying = [row for row in health.rows if row is not local_member and row is not replaced]

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member
 from kvserver.machine.join_plan import Candidate, plan_join
 from kvserver.tools.cli.arguments import CommandFailed
@@ -71,3 +72,32 @@ def test_changes_keep_the_quorum(members: list[Member], candidate: Candidate, ex
 def test_mistake_is_refused(members: list[Member], candidate: Candidate, reason: str) -> None:
     with pytest.raises(CommandFailed, match=reason):
         plan_join(health_of(members), candidate)
+
+
+def corrupt_health(members: list[Member]) -> Health:
+    alarmed = responding(1, errors=("memberID:2 alarm:CORRUPT ",))
+    health = health_of([alarmed, *members[1:]])
+    assert health.is_corrupt
+    return health
+
+
+@pytest.mark.parametrize("candidate", [NEW, replace(NEW, is_repeated=True)])
+def test_new_member_is_refused_during_a_corrupt_alarm(candidate: Candidate) -> None:
+    with pytest.raises(CommandFailed, match=r"CORRUPT.*hashkv.*--replace.*alarm disarm"):
+        plan_join(corrupt_health(THREE), candidate)
+
+
+@pytest.mark.parametrize(
+    ("members", "candidate"),
+    [
+        (THREE, SUCCESSOR),
+        (TWO, replace(SUCCESSOR, is_repeated=True)),
+        ([*TWO, silent(4, is_learner=True, name="")], replace(NEW, is_repeated=True)),
+        ([*TWO, responding(4)], replace(PROMOTED, replaces="")),
+    ],
+)
+def test_replacement_and_interrupted_join_ignore_a_corrupt_alarm(
+    members: list[Member], candidate: Candidate
+) -> None:
+    plan = plan_join(corrupt_health(members), candidate)
+    assert plan.adds_member == plan_join(health_of(members), candidate).adds_member
