@@ -25,6 +25,7 @@ from kvserver.machine.init import fitting_quota_bytes
 from kvserver.machine.leave import check_removal
 from kvserver.machine.main import keydeck, run_keydeck
 from kvserver.machine.restore import Copy, describe_losses, require_lost
+from kvserver.machine.restore_sources import own_revision
 from kvserver.machine.state import Authorities, Settings, decrypt, encrypt, newest
 from kvserver.machine.system import System
 from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET
@@ -34,6 +35,7 @@ from kvserver.tools.cli.environment_files import parse_variables, with_variables
 from kvserver.tools.kvctl.doctor import check_refresh
 from tests.machine.local_system import LocalSystem
 from tests.support.members.observations import health_of, responding, silent
+from tests.support.members.servers import keydeck_server, running
 
 SETTINGS = Settings(
     1, 100.0, ["10.0.0.1"], "10.0.0.1", {"BACKUP_URL": "s3://b", "AWS_SECRET_ACCESS_KEY": "hidden"}
@@ -393,3 +395,16 @@ def test_missing_room_for_the_backup_is_named_in_advance(m1, monkeypatch, capsys
     warn_of_missing_room(m1.machine, 10**9)
     data_disk, temporary = capsys.readouterr().out.splitlines()
     assert "about 1,290 MB" in data_disk and "var/tmp: free up about 34 MB" in temporary
+
+
+def test_own_revision_includes_a_write_that_is_only_in_the_log(m1: LocalSystem) -> None:
+    m1.machine.data.parent.mkdir(parents=True, exist_ok=True)
+    database = m1.machine.data / "member/snap/db"
+    with running(keydeck_server(m1.machine.data)) as server, server.client() as client:
+        client.put("key", "flushed")
+    flushed = database.read_bytes()
+    with running(server), server.client() as client:
+        revision = client.put("key", "in the log").header.revision
+        server.kill()
+    database.write_bytes(flushed)  # as if the member was killed before its next flush
+    assert own_revision(m1.machine) == revision
