@@ -42,6 +42,11 @@
     return [time(second, { ...DAY, ...SECOND }), ...new Set(names)].join(" · ");
   }
 
+  /** Cut the end of a text that is wider than `width`, in the canvas's pixels. */
+  function shortened(ctx, text, width) {
+    while (text.length > 1 && ctx.measureText(text).width > width) text = `${text.slice(0, -2)}…`;
+    return text;
+  }
   /** Mark the events, and shade critical ones. Above the chart, name as many as fit, problems first. */
   function drawEvents(plot) {
     const { ctx, bbox } = plot;
@@ -69,14 +74,15 @@
       ctx.fillRect(start, bbox.top, ratio, bbox.height);
       ctx.fillRect(start, bbox.top, end - start, 3 * ratio);
       ctx.globalAlpha = 1;
-      const width = ctx.measureText(`${event.name}   `).width;
-      const left = Math.min(start, right - width);
+      const label = shortened(ctx, event.name, right);
+      const width = ctx.measureText(`${label}   `).width;
+      const left = Math.max(0, Math.min(start, right - width));
       const row = taken.findIndex((labels) =>
         labels.every(([a, z]) => left > z || a > left + width),
       );
       if (row < 0) continue;
       taken[row].push([left, left + width]);
-      ctx.fillText(event.name, left, bbox.top - (3 + 14 * row) * ratio);
+      ctx.fillText(label, left, bbox.top - (3 + 14 * row) * ratio);
     }
     ctx.restore();
   }

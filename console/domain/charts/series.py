@@ -112,17 +112,21 @@ class Line:
 def by_member(
     samples: Iterable[SlotSample], span: TimeSpan, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
-    """Return one chart line per member, sorted by name. `pick` selects a sample's value."""
+    """Return one chart line per member, sorted by name. `pick` selects a sample's value. A member
+    without any value gets no line if it has been removed."""
     values: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
+    last_sampled: dict[str, int] = {}
     for sample in samples:
         names[sample.member] = sample.name
+        last_sampled[sample.member] = max(sample.second, last_sampled.get(sample.member, 0))
         value = pick(sample) if sample.is_up else None
         if value is not None:
             values[sample.member][sample.second] = value
     return [
         Line(names[member], tuple((slot, values[member].get(slot)) for slot in span.slots))
         for member in sorted(names, key=lambda member: (names[member], member))
+        if values[member] or last_sampled[member] == max(last_sampled.values())
     ]
 
 

@@ -87,14 +87,23 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
     events = []
     for row in rows[:EVENTS_MAX]:
         second = int(row.at.timestamp())
-        name = f"{row.action.capitalize()} {row.target[:60]}"
-        events.append(Event(second, second, "info", name, row.account_name))
+        events.append(Event(second, second, "info", _label(row), row.account_name))
     for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
         name = f"Leader {change.before} → {change.after}"
         if change.before == change.after:
             name = f"Leader {change.after} re-elected"
         events.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
     return events
+
+
+def _label(row: AuditRow) -> str:
+    """Return a short name for an action, such as "Add learner m4". The audit log also has the
+    member's URLs or ID."""
+    verb = row.action.replace(" member as", "").removesuffix(" member")
+    words = [word for word in row.target.split() if "://" not in word]
+    if verb in ("promote", "remove"):
+        words = words[:-1]  # the member's name is followed by its ID
+    return " ".join([verb.capitalize(), *words])
 
 
 def _time(second: int) -> datetime:

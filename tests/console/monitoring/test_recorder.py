@@ -12,6 +12,7 @@ from django.contrib.sessions.models import Session
 from django.urls import reverse
 from django.utils.timezone import now
 
+from console.domain.charts.series import TimeSpan
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring import recorder
 from console.monitoring.background import Lease
@@ -23,6 +24,7 @@ from console.monitoring.thinning import (
     FINE_SECONDS,
     thin,
 )
+from console.pages.charts.events import change_events
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import select, states, texts
 from tests.support.members.servers import wait_until
@@ -155,6 +157,26 @@ def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> 
     zoom = {"first": second - 300, "until": second - 200}
     zoomed = as_viewer.get(reverse("over_time_live", args=["one"]), zoom)
     assert "Round trip" in zoomed.text and not select(zoomed, ".marks")
+
+
+@pytest.mark.parametrize(
+    ("action", "target", "label"),
+    [
+        ("add member as learner", "m4 http://10.0.0.4:2380 http://m4:2380", "Add learner m4"),
+        ("add member as voter", "http://10.0.0.4:2380", "Add voter"),
+        ("promote member", "m4 c068da6aa3b6cd7a", "Promote m4"),
+        ("update member", "m4 https://10.0.0.5:2380", "Update m4"),
+        ("remove member", "c068da6aa3b6cd7a c068da6aa3b6cd7a", "Remove c068da6aa3b6cd7a"),
+        ("defragment member", "m2", "Defragment m2"),
+        ("compact", "revision 12", "Compact revision 12"),
+    ],
+)
+def test_event_label_has_no_url_and_names_its_member_once(
+    offline_cluster: Cluster, action: str, target: str, label: str
+) -> None:
+    AuditRow.objects.create(cluster=offline_cluster, action=action, target=target)
+    [event] = change_events(offline_cluster, TimeSpan(0, int(time()) + 60, 60))
+    assert event.name == label
 
 
 @pytest.mark.parametrize("problem", ["", "old alert", "alert", "missed poll"])

@@ -53,6 +53,14 @@ def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
     assert values(worst) == [1, None, 9]
 
 
+def test_removed_member_without_a_value_has_no_line() -> None:
+    rows = [sample(0, "removed", is_up=False), sample(60, "idle"), sample(60, "busy", fsync_ms=1)]
+    assert [line.name for line in by_member(rows, SPAN, lambda row: row.fsync_ms)] == [
+        "BUSY",
+        "IDLE",
+    ]
+
+
 def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> None:
     line = Line("r", ((0, 10.0), (10, 20.0), (20, None), (30, 60.0), (40, 5.0), (50, 5.0)))
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]
