@@ -360,6 +360,8 @@ def test_restore_previous_of_one_key_replays_nothing_and_warns_of_later_changes(
     assert address.startswith("/c/one/key/restore?")
     question = as_editor.get(address)
     assert ("changed" in states(question)) == (len(writes) > 1)
+    [revision_link] = select(question, "[data-fact=only-this-key] a")
+    assert revision_link["href"] == f"/c/one/revision/{address.rpartition('undoes=')[2]}"
     fields = {field["name"]: field["value"] for field in select(question, ".confirm input")}
     as_editor.post(address, fields)
     assert store.get(prefix).value == b"old"
