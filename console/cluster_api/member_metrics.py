@@ -31,9 +31,9 @@ from kvserver.admin.health.metrics import (
     RETENTION_MIN,
     VERSION,
     Metrics,
-    read_metrics,
+    read_member_metrics,
 )
-from kvserver.client import ClientConfig, Endpoint
+from kvserver.client import ClientConfig
 
 INTERVAL_SECONDS = 10.0
 INTERVALS_KEPT = 12
@@ -136,17 +136,17 @@ class MemberMetrics:
     def _read(self, member: Member, state: ClusterState, config: ClientConfig) -> None:
         before = self.of(member)
         try:
-            reading = before.followed_by(_fetch(member.reached_at, config), time.monotonic())
+            reading = before.followed_by(_fetch(member, config), time.monotonic())
             reading = replace(reading, cluster_state=state)
         except OSError as error:
             reading = replace(before, intervals=(), failure=error.strerror or str(error))
         self._readings[member.id, member.reached_at] = reading
 
 
-def _fetch(url: str, config: ClientConfig) -> Metrics:
-    if not url.startswith("http"):
+def _fetch(member: Member, config: ClientConfig) -> Metrics:
+    if not member.reached_at.startswith("http"):
         raise OSError("the console can't read metrics through a Unix socket")
-    metrics = read_metrics(config, Endpoint.parse(url), READ_SECONDS_MAX, *METRIC_NAMES)
+    metrics = read_member_metrics(config, member, READ_SECONDS_MAX, *METRIC_NAMES)
     if not metrics.total(ETCD_VERSION):
         raise OSError(f"the response doesn't have the metrics of a member: it lacks {ETCD_VERSION}")
     return metrics

@@ -35,13 +35,13 @@ from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Li
 from console.models import Cluster
 from kvserver.admin.health.diagnosis import Finding, Health, diagnose
 from kvserver.admin.health.facts import Member
-from kvserver.admin.health.metrics import QUOTA, read_metrics
+from kvserver.admin.health.metrics import QUOTA, read_member_metrics
 from kvserver.admin.health.revision_check import check_revisions
 from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.admin.history.replay import compact_revision
 from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
-from kvserver.client import Client, ClientConfig, Endpoint
+from kvserver.client import Client, ClientConfig
 from kvserver.client.key_ranges import KeyRange, after, one_key
 from kvserver.proto import rpc_pb2
 
@@ -343,8 +343,7 @@ class Reader:
         if member.status and member.status.db_quota_bytes:
             return max(0, member.status.db_quota_bytes)
         try:
-            endpoint = Endpoint.parse(member.reached_at)
-            metrics = read_metrics(self._config, endpoint, STATUS_SECONDS, QUOTA)
+            metrics = read_member_metrics(self._config, member, STATUS_SECONDS, QUOTA)
         except (OSError, ValueError):
             return 0
         return max(0, int(metrics.total(QUOTA)))

@@ -134,8 +134,7 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
 
 def with_links_and_disks(member: Member, metrics: Metrics) -> Member:
     """Return the member with the state of its peer connections and disks. That changes within
-    seconds, so `metrics` must be recent. Another member's metrics, as a load balancer may return,
-    are ignored."""
+    seconds, so `metrics` must be recent. Metrics that don't name the member are ignored."""
     if member.hex_id not in metrics.by_label(SERVER_ID, "server_id"):
         return member
     # etcd omits the peers to which it has never been connected.

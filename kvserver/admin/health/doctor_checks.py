@@ -38,7 +38,7 @@ from kvserver.admin.health.metrics import (
     RETENTION_MIN,
     VERSION,
     Metrics,
-    read_metrics,
+    read_member_metrics,
 )
 from kvserver.admin.health.observer import REPEAT_SECONDS, Observer, certificate_end
 from kvserver.admin.health.unfinished_work import (
@@ -157,9 +157,9 @@ class _Sampler:
 
     def read(self) -> None:
         if self._is_readable:
-            endpoint = Endpoint.parse(self.member.reached_at)
             try:
-                self.readings.append(read_metrics(self._config, endpoint, self._seconds, *METRICS))
+                metrics = read_member_metrics(self._config, self.member, self._seconds, *METRICS)
+                self.readings.append(metrics)
             except OSError:
                 self._is_readable = False
 

@@ -13,6 +13,7 @@ from math import inf
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from kvserver.admin.health.facts import Member
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.tls import connect_tls, tls_context
 
@@ -166,3 +167,15 @@ def read_metrics(
         return Metrics.parse("\n".join(lines), wall_seconds)
     except (ValueError, http.client.HTTPException) as error:
         raise OSError(f"invalid response to the metrics request: {error!r}") from None
+
+
+def read_member_metrics(
+    config: ClientConfig, member: Member, seconds: float, *prefixes: str
+) -> Metrics:
+    """Call `read_metrics` for the address at which `member` has responded. Also raises `OSError` if
+    the metrics name another member, which happens behind a load balancer."""
+    metrics = read_metrics(config, Endpoint.parse(member.reached_at), seconds, SERVER_ID, *prefixes)
+    ids = metrics.by_label(SERVER_ID, "server_id")
+    if ids and member.hex_id not in ids:
+        raise OSError("the response came from another member, probably through a load balancer")
+    return metrics

@@ -27,9 +27,9 @@ from rich.text import Text
 from kvserver.admin.clients_service import busy_keys, list_clients, traffic_bytes
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.health.facts import Member
-from kvserver.admin.health.metrics import CPU, MEMORY, REQUESTS, Metrics, read_metrics
+from kvserver.admin.health.metrics import CPU, MEMORY, REQUESTS, Metrics, read_member_metrics
 from kvserver.admin.health.observer import Observer
-from kvserver.client import CallFailed, Endpoint
+from kvserver.client import CallFailed
 from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.client.waiting import monotonic
 from kvserver.proto import clients_pb2, rpc_pb2
@@ -159,9 +159,8 @@ def take_sample(connection: Connection, observer: Observer) -> Sample:
     names = (REQUESTS, STREAM_MESSAGES, CPU, MEMORY)
     for member in members:
         if member.reached_at.startswith("http"):
-            endpoint = Endpoint.parse(member.reached_at)
             with suppress(OSError):
-                result.metrics[member.label] = read_metrics(config, endpoint, seconds, *names)
+                result.metrics[member.label] = read_member_metrics(config, member, seconds, *names)
     with suppress(CallFailed):  # the server isn't Keydeck, or the user lacks permission
         connected = list_clients(connection.client, connection.timeout_seconds)
         result.clients = {client.address: client for client in connected}

@@ -1,16 +1,26 @@
-"""Percentiles from the histograms of members."""
+"""Reading the metrics of members, and percentiles from their histograms."""
 
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from kvserver.admin.health.metrics import LATENCIES, Metrics, read_metrics
+from kvserver.admin.health.doctor_checks import examine_links
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import (
+    LATENCIES,
+    QUOTA,
+    Metrics,
+    read_member_metrics,
+    read_metrics,
+)
+from kvserver.admin.health.observer import Observer
 from kvserver.proto import rpc_pb2
-from tests.support.members.clusters import running_cluster
-from tests.support.members.servers import kinds
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import kinds, program, wait_until
 
 FSYNC = LATENCIES["fsync"]
 
@@ -42,3 +52,26 @@ def test_member_metrics_include_fsync_latency_after_a_put(kind: str, tmp_path: P
         client.write(lambda stubs: stubs.kv.Put, rpc_pb2.PutRequest(key=b"k"), 30)
         after = read_metrics(client.config, server.client_endpoint, 30, FSYNC)
     assert after.p99_seconds(since=before)["fsync"] > 0
+
+
+@pytest.mark.parametrize("kind", kinds("3.4"))
+def test_learner_is_measured_only_by_its_own_metrics(kind: str, tmp_path: Path) -> None:
+    with cluster_of(tmp_path, program(kind)) as cluster:
+        voter = cluster[0]
+        joiner = cluster.joiner("learner", program(kind))
+        voter.add(joiner.peer_url, is_learner=True)
+        joiner.process.spawn()
+        with voter.process.client() as client:
+
+            def learners() -> list[Member]:
+                members = Observer(client).observe(60).members
+                return [member for member in members if member.is_learner and member.status]
+
+            wait_until(learners, 60, "the learner responds")
+            [learner] = learners()
+            assert read_member_metrics(client.config, learner, 60, QUOTA).total(QUOTA) > 0
+            assert all(row.member.status.server for row in examine_links(client, 60).rows)
+
+            behind_balancer = replace(learner, reached_at=voter.process.client_url)
+            with pytest.raises(OSError, match="another member"):
+                read_member_metrics(client.config, behind_balancer, 60, QUOTA)

@@ -6,6 +6,7 @@ import pytest
 
 from console.cluster_api import member_metrics
 from console.domain.alerts import cluster_problems
+from kvserver.admin.health import metrics
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import Metrics
 from kvserver.client import ClientConfig, Endpoint
@@ -38,7 +39,7 @@ class Network:
 @pytest.fixture
 def network(monkeypatch: pytest.MonkeyPatch) -> Network:
     network = Network()
-    monkeypatch.setattr(member_metrics, "read_metrics", network.read_metrics)
+    monkeypatch.setattr(metrics, "read_metrics", network.read_metrics)
     monkeypatch.setattr(member_metrics, "INTERVAL_SECONDS", 1e12)
     monkeypatch.setattr(member_metrics, "WAIT_SECONDS", 60)
     return network
@@ -62,3 +63,16 @@ def test_old_reading_is_ignored(network: Network, monkeypatch) -> None:
     assert network.alerts(ALL) == ["members-not-connected"]
     monkeypatch.setattr(member_metrics, "RECENT_SECONDS_MAX", 0)
     assert network.alerts(ALL) == []
+
+
+@pytest.mark.parametrize(("server_id", "is_used"), [("1", True), ("2", False), ("", True)])
+def test_metrics_are_used_unless_they_name_another_member(monkeypatch, server_id, is_used) -> None:
+    identity = f'etcd_server_id{{server_id="{server_id}"}} 1' if server_id else ""
+    response = Metrics.parse(f"etcd_server_version 1\n{identity}")
+    monkeypatch.setattr(metrics, "read_metrics", lambda *_: response)
+    monkeypatch.setattr(member_metrics, "WAIT_SECONDS", 60)
+    cache = member_metrics.MemberMetrics()
+    cache.added_to(ALL[:1], ClientConfig((Endpoint.parse("http://m1:2379"),)))
+    reading = cache.of(ALL[0])
+    assert (reading.metrics == response) == is_used
+    assert ("another member" in reading.failure) != is_used

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.admin.health import observer
+from kvserver.admin.health import metrics, observer
 from kvserver.admin.health.doctor_checks import (
     AUTO_COMPACTION,
     COMPACTED,
@@ -35,6 +35,14 @@ def test_quota_is_read_from_the_metrics_if_the_status_lacks_it(server, monkeypat
     monkeypatch.setattr(observer, "status_of", lambda found: replace(status_of(found), **sizes))
     with Client(server.client_url) as client:
         assert examine(client, 60).has_finding("near-quota")
+
+
+def test_member_is_not_judged_by_another_members_metrics(server, monkeypatch) -> None:
+    other = Metrics.parse('etcd_server_id{server_id="abc"} 1')
+    monkeypatch.setattr(metrics, "read_metrics", lambda *_: other)
+    with Client(server.client_url) as client:
+        [row] = examine(client, 60).rows
+    assert row.member.status.server is None
 
 
 def test_large_folder_at_the_top_level_is_reported(kvctl, done, monkeypatch) -> None:

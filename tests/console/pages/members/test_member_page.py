@@ -71,7 +71,7 @@ def test_member_page_says_why_metrics_are_missing(as_viewer, monkeypatch) -> Non
     def forbidden(*_) -> None:
         raise OSError("HTTP status 403")
 
-    monkeypatch.setattr(member_metrics, "read_metrics", forbidden)
+    monkeypatch.setattr(member_metrics, "read_member_metrics", forbidden)
     page = member_page(as_viewer)
     assert "/metrics: HTTP status 403" in text_of(page, "[data-state=no-metrics]")
     assert "collecting" not in states(page)
