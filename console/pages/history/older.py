@@ -25,15 +25,18 @@ class OlderSearch:
 
     `unread` is the newest revision that hasn't been searched yet. `percent` is the progress: how
     much of the history is newer than `unread`. `fields` are the query parameters of the next
-    request. `is_paging` means that the next request replaces listed changes with older ones. Only
-    then does the browser's address keep the position; otherwise Reload would miss new changes."""
+    request.
+
+    `next_address` is the browser's address after that request, or "" if the address stays. It has
+    the position only if listed changes are replaced; otherwise Reload would miss new changes. It
+    never has `older`, because Reload would repeat the search."""
 
     unread: int
     percent: int
     fields: Pairs
     cancel_url: str
     is_running: bool
-    is_paging: bool
+    next_address: str
     delays_writes: bool
 
 
@@ -85,6 +88,6 @@ def older_search(
         fields=[*fields, ("older", str(size))],
         cancel_url=pairs_url(request.path, fields if is_running else query_pairs(request, "older")),
         is_running=is_running,
-        is_paging=has_found,
+        next_address=pairs_url(request.path, fields) if has_found else "",
         delays_writes=delays_writes,
     )

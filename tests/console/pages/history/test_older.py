@@ -132,7 +132,11 @@ def test_revisions_of_a_large_import_are_not_recent(as_viewer, store, prefix, mo
     page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
     assert revisions(page.text) == [later] and "older" in states(page)
     assert "Much data was written or deleted" in page.text
-    assert select(page, "form.costly")[0]["hx-replace-url"] == "true"  # the button turns the page
+    # The button turns the page, but a reload must not search again.
+    address = select(page, "form.costly")[0]["hx-replace-url"]
+    assert f"at={later - 1}" in address
+    monkeypatch.delattr(WatchStream, "create")
+    assert "older" in states(as_viewer.get(address))
 
 
 def test_older_page_without_changes_does_not_deny_the_newer_ones(as_viewer, store, prefix) -> None:
