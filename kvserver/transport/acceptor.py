@@ -288,7 +288,8 @@ class ProtocolDetector(asyncio.Protocol):
             serve_http,
             has_certificate=remote.certificate is not None,
         )
-        connection = Http2Connection(context, transport, remote, heads)
+        # As in etcd, only connections for gRPC alone limit pings (spec/wire-api.md §3.3).
+        connection = Http2Connection(context, transport, remote, heads, limits_pings=not serve_http)
         self._start(transport, connection, self._data[len(frames.PREFACE) :])
 
     def _become_http1(self) -> None:

@@ -208,6 +208,30 @@ async def test_request_followed_by_tls_shutdown_causes_no_warning(
     assert "eof_received" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("is_tls", "serve_http", "reason"),
+    [
+        (True, True, b"too many control frames"),
+        (True, False, b"too_many_pings"),
+        (False, True, b"too_many_pings"),
+    ],
+    ids=["TLS", "TLS for gRPC only", "plain on the same port"],
+)
+async def test_pings_end_a_tls_connection_to_a_port_with_http_only_as_a_flood(
+    certificates: Certificates, is_tls: bool, serve_http: bool, reason: bytes
+) -> None:
+    """etcd limits pings only where its gRPC server has the connection (spec/wire-api.md §3.3)."""
+    limits = TransportLimits(control_frames_burst=100, control_frames_per_second=0.0)
+    tls = server_context(certificates)
+    async with running(limits, tls, serve_http=serve_http, accept_plain=True) as run:
+        context = client_context(certificates, ["h2"]) if is_tls else None
+        client = await RawClient.connect(run.port, ssl=context)
+        client.send(frames.ping(bytes(8)) * 200)
+        assert (await client.first(frames.GOAWAY)).payload[8:] == reason
+        await client.until_closed()
+        await client.close()
+
+
 async def rejected(run: Running) -> dict[str, object]:
     await run.until(lambda: run.log)
     level, text, fields = run.log[0]

@@ -61,6 +61,7 @@ class Http2Connection(asyncio.Protocol):
         transport: asyncio.Transport,
         remote: Remote,
         heads: HeadFactory,
+        limits_pings: bool,
     ) -> None:
         limits = context.limits
         transport.set_write_buffer_limits(high=limits.socket_high_water_bytes)
@@ -77,7 +78,7 @@ class Http2Connection(asyncio.Protocol):
         )
         self.table = StreamTable(context, remote, self.writer, self._on_drained)
         self.requests = RequestReader(self.table, heads, lambda: context.unused.discard(self))
-        self._control_frames = ControlFrames(self.table)
+        self._control_frames = ControlFrames(self.table, limits_pings)
         self._keepalive = Keepalive(
             context.loop,
             limits.keepalive_seconds,

@@ -26,8 +26,10 @@ queued, because the client needs the measurement to enlarge its flow-control win
 class ControlFrames:
     """Handles a connection's SETTINGS, PING and other frames that carry no request data."""
 
-    def __init__(self, table: StreamTable) -> None:
+    def __init__(self, table: StreamTable, limits_pings: bool) -> None:
+        """Without `limits_pings`, a client may ping at any interval that isn't a flood."""
         limits = table.limits
+        self._limits_pings = limits_pings
         self._table = table
         self._writer = table.writer
         self._pings = PingPolicy(limits.ping_interval_seconds_min, limits.ping_without_stream)
@@ -124,7 +126,8 @@ class ControlFrames:
             loop.call_later(PING_ACK_DELAY_SECONDS, writer.emit, frames.ping(payload, ack=True))
         else:
             writer.emit(frames.ping(payload, ack=True))
-        if self._pings.too_many(loop.time(), follows_response, bool(self._table.streams)):
+        has_streams = bool(self._table.streams)
+        if self._limits_pings and self._pings.too_many(loop.time(), follows_response, has_streams):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_goaway(self, stream_id: int, payload: bytes) -> None:
