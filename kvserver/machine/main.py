@@ -442,7 +442,7 @@ def run_keydeck(arguments: Sequence[str], system: System) -> int:
 def main() -> NoReturn:
     prepare_process()
     os.umask(0o022)  # the services must be able to enter the directories
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # don't log each failed TLS handshake
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # don't log each failed TLS handshake
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # shows each step at once through ssh
     with suppress(PermissionError):

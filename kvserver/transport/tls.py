@@ -115,13 +115,17 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
                 )
             self._handshake_bytes += self._incoming.write(data[:size])
             data = data[size:]
-            with suppress(ssl.SSLWantReadError):
+            try:
                 self.session.do_handshake()
-                self._is_established = True
-                self._input_after_handshake = data
-                # Don't count the unread input, because it belongs to the first requests.
-                self._handshake_bytes -= self._incoming.pending
-        self._socket.write(self._outgoing.read())
+            except ssl.SSLWantReadError:
+                continue
+            finally:
+                # After a failure, the output is the alert that tells the client the cause.
+                self._socket.write(self._outgoing.read())
+            self._is_established = True
+            self._input_after_handshake = data
+            # Don't count the unread input, because it belongs to the first requests.
+            self._handshake_bytes -= self._incoming.pending
         return self._is_established
 
     def start(self) -> None:

@@ -163,6 +163,18 @@ def test_every_listener_requires_a_client_certificate(tls_member: TlsMember) -> 
         services.KVStub(channel).Put(rpc.PutRequest(key=b"k", value=b"v"), timeout=SECONDS_MAX)
 
 
+def test_every_listener_sends_the_alert_of_a_failed_handshake(tls_member: TlsMember) -> None:
+    stranger = Authority("other").issue("alice")
+    for port in tls_member.ports.values():
+        for identity, alert in (None, "CERTIFICATE_REQUIRED"), (stranger, "UNKNOWN_CA"):
+            plain = socket.create_connection(("127.0.0.1", port), SECONDS_MAX)
+            with (
+                pytest.raises(ssl.SSLError, match=f"ALERT_{alert}"),
+                tls_member.context(identity).wrap_socket(plain, server_hostname="127.0.0.1") as tls,
+            ):
+                tls.recv(1)
+
+
 def test_client_with_another_common_name_is_rejected(tls_member: TlsMember) -> None:
     other_client = tls_member.authority.issue("alice", "elsewhere.example.com")
     assert tls_member.status("http", other_client) == 0

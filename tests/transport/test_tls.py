@@ -254,7 +254,7 @@ async def test_client_without_a_required_certificate_is_rejected(
     async with running(ssl=server_context(certificates, client_auth=True)) as run:
         context = client_context(certificates, ["h2"])
         context.maximum_version = ssl.TLSVersion.TLSv1_2
-        with pytest.raises((ssl.SSLError, ConnectionResetError)):
+        with pytest.raises(ssl.SSLError, match="ALERT_HANDSHAKE_FAILURE"):
             await asyncio.open_connection("127.0.0.1", run.port, ssl=context)
         await rejected(run)
 

@@ -15,7 +15,8 @@ _added_names: set[str] = set()
 
 def use_machine_defaults() -> None:
     """Set missing environment variables from the file `KVCTL_DEFAULTS`, if it is readable."""
-    defaults = {"GRPC_VERBOSITY": "ERROR"}  # by default, gRPC logs each failed TLS handshake
+    # gRPC would log each failed TLS handshake, and a TLS alert as the error "Corruption detected".
+    defaults = {"GRPC_VERBOSITY": "NONE"}
     if os.access(KVCTL_DEFAULTS, os.R_OK):
         with open(KVCTL_DEFAULTS) as file:
             defaults |= parse_variables(file.read())

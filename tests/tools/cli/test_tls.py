@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.access.certificates import Authority
+from tests.support.members.clusters import running_cluster
 from tests.support.members.in_process import running
-from tests.support.members.servers import PROGRAMS
+from tests.support.members.servers import PROGRAMS, kinds
 from tests.tools.cli.calling import call
 
 pytestmark = pytest.mark.integration
@@ -68,3 +69,24 @@ async def test_commands_for_one_endpoint_say_that_it_requires_tls(tmp_path: Path
             command = [PROGRAMS / "kvctl", f"--endpoints={member.address}", *words.split()]
             result = await asyncio.to_thread(subprocess.run, command, capture_output=True)
             assert b"requires TLS" in result.stderr, words
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_rejected_certificate_is_explained_without_grpcs_log(kind: str, tmp_path: Path) -> None:
+    authority = Authority()
+    ca, _ = authority.identity.write(tmp_path, "ca")
+    member = authority.issue("member", "127.0.0.1")
+    cert, key = member.write(tmp_path, "member")
+    flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
+    tls = {
+        "tls_ca": authority.certificate,
+        "tls_certificate": member.certificate,
+        "tls_key": member.key,
+    }
+    with running_cluster(kind, tmp_path, flags=flags, tls=tls) as [server]:
+        command = [PROGRAMS / "kvctl", f"--endpoints={server.client_url}", f"--cacert={ca}"]
+        # gRPC logs the alert only if it reads before it writes, so try several times.
+        for _ in range(3):
+            result = subprocess.run([*command, "get", "k"], capture_output=True, text=True)
+            assert result.stderr.startswith("Error: "), result.stderr
+            assert "the client certificate is missing or was rejected" in result.stderr
