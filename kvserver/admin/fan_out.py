@@ -12,7 +12,12 @@ import grpc
 
 from kvserver.client import Client
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import FAILOVER_CODES, CallFailed, is_token_expired
+from kvserver.client.errors import (
+    FAILOVER_CODES,
+    CallFailed,
+    is_auth_revision_old,
+    is_token_expired,
+)
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
 from kvserver.client.transport import Metadata
@@ -86,7 +91,8 @@ def fan_out(
     ]
     if rejected:
         transport.forget_token()
-    if rejected and metadata:
+    has_auth_changed = any(r.failure and is_auth_revision_old(r.failure) for r in results)
+    if rejected and (metadata or has_auth_changed):
         with suppress(CallFailed):  # if signing in fails, the rejections are reported
             retried = {result.endpoint: result for result in send(rejected, transport.metadata())}
             results = [retried.get(result.endpoint, result) for result in results]

@@ -50,11 +50,9 @@ RESPONSE_REFUSED = "keydeck: the transaction was executed"
 """The beginning of Keydeck's error for a response that would be too large."""
 SIGN_IN_FAILURES = ("user name is empty", "invalid user ID or password")
 """The errors for a missing or wrong user, which etcd reports as INVALID_ARGUMENT."""
-TOKEN_FAILURES = (
-    "invalid auth token",
-    "revision of auth store is old",
-    "revision in header is old",
-)
+OLD_AUTH_REVISION = ("revision of auth store is old", "revision in header is old")
+"""The errors for a request that was authenticated before the last change of a user or role."""
+TOKEN_FAILURES = ("invalid auth token", *OLD_AUTH_REVISION)
 """The errors for a token that is no longer valid. etcd 3.4 and 3.5 report some as UNKNOWN."""
 DENIALS = (*SIGN_IN_FAILURES, *TOKEN_FAILURES, "auth: permission denied", PermissionDenied.message)
 """The errors that mean `Denied` whatever their code. etcd's gRPC proxy reports them as UNKNOWN."""
@@ -215,6 +213,12 @@ def is_token_expired(failure: CallFailed) -> bool:
     become invalid when a member restarts, or when users or roles change (spec/auth.md §2, §8)."""
     is_rejected = failure.message.endswith((*TOKEN_FAILURES, "user name is empty"))
     return is_rejected or failure.code is Code.UNAUTHENTICATED
+
+
+def is_auth_revision_old(failure: CallFailed) -> bool:
+    """Whether a call was rejected because users or roles have changed. Without a token, that
+    happens if they change while the call is in progress (spec/auth.md §2)."""
+    return failure.message.endswith(OLD_AUTH_REVISION)
 
 
 def is_member_at_fault(failure: CallFailed) -> bool:

@@ -42,6 +42,7 @@ from kvserver.client.errors import (
     Unavailable,
     client_closed,
     failure_of,
+    is_auth_revision_old,
     is_member_at_fault,
     is_token_expired,
     is_unreachable,
@@ -671,19 +672,21 @@ class Transport:
         """Call `send` with the auth token. If the member rejects the token, sign in and repeat the
         call. Raises `Unavailable` at the deadline.
 
-        Each change of a user or role can invalidate the token. Repeating is safe for writes too,
-        because a rejected request wasn't executed."""
-        if self.config.token or not self.config.user:
+        Each change of a user or role can invalidate the token. It also fails the calls in progress
+        of a client that has only a certificate; these are repeated without a sign-in. Repeating is
+        safe for writes too, because a rejected request wasn't executed."""
+        if self.config.token:
             return await send(self._token_metadata())
+        is_repeatable = is_token_expired if self.config.user else is_auth_revision_old
         limit = deadline if deadline < math.inf else monotonic() + self.config.timeout_seconds
         for rejections in count():
             metadata = self._token_metadata()
-            if not metadata and monotonic() >= self._auth_is_off_until:
+            if self.config.user and not metadata and monotonic() >= self._auth_is_off_until:
                 metadata = await self._wait_for_sign_in(deadline)
             try:
                 return await send(self._as_user(metadata))
             except CallFailed as error:
-                if not is_token_expired(error):
+                if not is_repeatable(error):
                     raise
                 with self._lock:
                     if metadata == self._token_metadata():  # no other call has replaced it
