@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import h2.events
+
 from kvserver.proto import rpc_pb2
 from kvserver.transport.grpc.framing import MessageReader
 from tests.support.members.in_process import running
@@ -30,3 +32,15 @@ async def test_batched_keep_alives_are_answered_in_order_up_to_an_invalid_reques
     replies = map(rpc_pb2.LeaseKeepAliveResponse.FromString, received)
     assert [(r.ID, r.TTL) for r in replies] == [(lease, TTLS.get(lease, 0)) for lease in leases]
     assert "error unmarshalling request" in fields["grpc-message"]
+
+
+async def test_keep_alives_of_one_lease_are_answered_in_separate_frames(tmp_path: Path) -> None:
+    """Erlang's eetcd decodes one message per frame (spec/wire-api.md §7.5)."""
+    renewal = message(rpc_pb2.LeaseKeepAliveRequest(ID=7).SerializeToString())
+    async with running(tmp_path) as member:
+        await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=7, TTL=600))
+        client = await H2Client.connect(int(member.address.rpartition(":")[2]))
+        await client.answer(client.request("/etcdserverpb.Lease/LeaseKeepAlive", renewal * 3))
+        await client.close()
+    frames = client.of(h2.events.DataReceived)
+    assert [len(MessageReader(100).feed(frame.data)) for frame in frames] == [1, 1, 1]

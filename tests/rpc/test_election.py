@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import grpc
+import h2.events
 import pytest
 
 from kvserver.proto import rpc_pb2
@@ -19,6 +20,7 @@ from kvserver.proto.election_pb2 import (
 )
 from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
 from tests.support.members.servers import wait_until
+from tests.transport.running import H2Client, message
 
 UNKNOWN = grpc.StatusCode.UNKNOWN
 NO_LEADER = (UNKNOWN, "election: no leader")
@@ -183,3 +185,13 @@ def test_candidate_that_has_lost_its_key_does_not_win(rpc_client: RpcClient, ret
         rpc_client.kv.Put(rpc_pb2.PutRequest(key=election.name + b"/def"))
     election.resign(first.leader)
     assert refusal(waiting.result) == NOT_LEADER
+
+
+async def test_won_campaign_ends_with_an_empty_grpc_message(rpc_client: RpcClient) -> None:
+    """Erlang's eetcd waits for exactly these trailers (spec/wire-api.md §7.5)."""
+    client = await H2Client.connect(int(rpc_client.server.endpoint.rpartition(":")[2]))
+    body = message(CampaignRequest(name=b"trailers", lease=0xABC).SerializeToString())
+    await client.answer(client.request("/v3electionpb.Election/Campaign", body))
+    await client.close()
+    [trailers] = client.of(h2.events.TrailersReceived)
+    assert trailers.headers == [("grpc-status", "0"), ("grpc-message", "")]

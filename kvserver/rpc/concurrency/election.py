@@ -58,7 +58,9 @@ class ElectionService:
             "Resign": (election_pb2.ResignRequest, self.resign),
         }
         for name, (message, work) in unary.items():
-            yield task_method(PREFIX + name, self._interceptor, message, work, request_bytes_max)
+            method = task_method(PREFIX + name, self._interceptor, message, work, request_bytes_max)
+            method.has_empty_message = name == "Campaign"  # for eetcd (spec/wire-api.md §7.5)
+            yield method
         yield Method(PREFIX + "Observe", "stream", self.observe, request_bytes_max)
 
     async def campaign(

@@ -332,8 +332,12 @@ class LeaseService:
             answers.append(keep_alive_response(header, body, ttl))
             if not is_auth_disabled and self._must_pause(now, body):
                 break
-        if answers:
+        if len(answers) > 1 and answers[0] != answers[-1]:
             stream.send_many(answers)
+        else:
+            # Answer one lease's renewals in separate frames, for eetcd (spec/wire-api.md §7.5).
+            for answer in answers:
+                stream.send(answer)
         return bodies[len(answers) :]
 
     def _must_pause(self, began: float, body: bytes) -> bool:

@@ -63,6 +63,7 @@ class Method:
     __slots__ = (
         "counters",
         "handler",
+        "has_empty_message",
         "is_task",
         "is_unary",
         "on_handled",
@@ -88,6 +89,9 @@ class Method:
         self.counters = MethodCounters()
         self.on_handled: Callable[[float], None] | None = None
         """Optional callback for the duration of each unary call, in seconds."""
+        self.has_empty_message = False
+        """Whether the trailers of a successful unary call have an empty `grpc-message`. gRPC makes
+        that field optional, so most responses save its 15 bytes."""
         self.write_timeout_text = ""
         """The error message for a write RPC whose deadline has passed. It is sent with UNAVAILABLE,
         because clients would repeat the write after DEADLINE_EXCEEDED."""

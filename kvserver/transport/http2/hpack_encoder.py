@@ -60,6 +60,7 @@ def percent_encoded(message: str) -> bytes:
 
 GRPC_RESPONSE: Final = block(200, [(b"content-type", b"application/grpc")])
 GRPC_OK_TRAILERS: Final = field(b"grpc-status", b"0")
+GRPC_EMPTY_MESSAGE: Final = field(b"grpc-message", b"")
 
 
 @lru_cache(maxsize=256)

@@ -83,7 +83,10 @@ class UnaryCall(GrpcCall):
         if self.on_end is not None:
             self.on_end(OK, (body, *more))
         writer = self.table.writer
-        if not more and writer.emit_reply(self, body):
+        trailers = hpack_encoder.GRPC_OK_TRAILERS
+        if self.method.has_empty_message:
+            trailers += hpack_encoder.GRPC_EMPTY_MESSAGE
+        elif not more and writer.emit_reply(self, body):
             self.table.release(self)
             return
         self.request = b""  # free the request, because the response may stay queued for long
@@ -92,7 +95,7 @@ class UnaryCall(GrpcCall):
         parts = [body, *more]
         self.has_large_response = size > ORDINARY_BYTES
         writer.enqueue(self, [message_head(size), *parts])
-        self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
+        self.table.finish(self, trailers)
 
     def data(self, payload: bytes, ended: bool) -> None:
         if self.done:
