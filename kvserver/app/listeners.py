@@ -52,7 +52,8 @@ class Listeners:
         self.peer_client = ClientTls(peer_settings, log.warn, server_name)
         """The TLS settings for connections to other members."""
         self._warn_of_expiry()
-        self.peer_tls_problem = peer_tls_problem(peer_settings)
+        has_tls_url = any(urlsplit(url).scheme in SECURE_SCHEMES for url in config.listen_peer_urls)
+        self.peer_tls_problem = peer_tls_problem(peer_settings, listens_with_tls=has_tls_url)
         """Why other Keydeck members would reject this member's TLS connections, or ""."""
         if self.peer_tls_problem:
             log.warn("unusable peer TLS settings", error=self.peer_tls_problem)

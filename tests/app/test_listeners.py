@@ -237,3 +237,15 @@ def test_authority_on_both_ports_admits_clients_as_peers_unless_names_are_restri
         peer_cert_allowed_cn=allowed,
     )
     assert listeners(found, Lines()).admits_clients_as_peers() == expected
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_peer_certificate_named_like_its_ca_is_a_problem_only_on_a_tls_port(
+    tmp_path: Path, scheme: str
+) -> None:
+    cert, key = Authority().issue_namesake().write(tmp_path, "peer")
+    urls = (f"{scheme}://127.0.0.1:0",)
+    found = config(
+        tmp_path, listen_peer_urls=urls, peer_cert_file=str(cert), peer_key_file=str(key)
+    )
+    assert (str(cert) in listeners(found, Lines()).peer_tls_problem) == (scheme == "https")

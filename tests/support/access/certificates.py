@@ -12,6 +12,7 @@ from typing import Any
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 ONLY_ENCIPHERMENT = x509.KeyUsage(False, False, True, True, False, False, False, False, False)
@@ -83,6 +84,28 @@ class Authority:
         """Issue a certificate for 127.0.0.1 whose only other extensions are `extensions`."""
         address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
         return self.issue_client(common_name, extensions=(address, *extensions))
+
+    def issue_namesake(self, *extensions: x509.ExtensionType, key: Any = None) -> Identity:
+        """Issue a certificate for 127.0.0.1 with this authority's own subject. By default, its key
+        has the type of the authority's key."""
+        ca = x509.load_pem_x509_certificate(self.certificate)
+        key = key or ec.generate_private_key(ec.SECP256R1())
+        builder = x509.CertificateBuilder(
+            ca.subject,
+            ca.subject,
+            key.public_key(),
+            x509.random_serial_number(),
+            ca.not_valid_before_utc,
+            ca.not_valid_after_utc,
+        )
+        address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+        for extension in (address, *extensions):
+            builder = builder.add_extension(extension, critical=False)
+        pem = serialization.Encoding.PEM
+        return Identity(
+            self._sign(builder).public_bytes(pem),
+            key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+        )
 
     def revoke(self, *revoked: Identity) -> x509.CertificateRevocationList:
         """Return a signed certificate revocation list with these certificates."""
