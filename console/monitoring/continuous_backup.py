@@ -78,9 +78,9 @@ def backup_state(cluster: Cluster) -> BackupState:
             users_problem = periods[-1].users_problem(now().timestamp())
     except (BackupError, OSError) as error:
         return BackupState(setting, [], str(error), is_readable=False)
-    # A backup that the console runs has an error with the cause of `users_problem`.
-    error = "; ".join(filter(None, (setting.error, users_problem)))
-    return BackupState(setting, _spans(periods), error or _ambiguous_timeline_error(periods))
+    # If the console runs the backup, `setting.error` has the cause of `users_problem`.
+    failure = "; ".join(filter(None, (setting.error, users_problem)))
+    return BackupState(setting, _spans(periods), failure or _ambiguous_timeline_error(periods))
 
 
 def _ambiguous_timeline_error(periods: list[Period]) -> str:
