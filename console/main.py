@@ -116,6 +116,8 @@ def _load_settings() -> None:
     _export_data_directory()
     # Overwrite the variable, because the user's shell may have set it for another project.
     os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"
+    # gRPC would log a rejected certificate as "Corruption detected". The pages name the cause.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         import_module("console.settings")
     except ValueError as error:

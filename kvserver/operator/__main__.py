@@ -64,6 +64,8 @@ def main(
     certificate_days: float,
     log_level: str,
 ) -> None:
+    # gRPC would log a rejected certificate as "Corruption detected". The diagnosis names the cause.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     stopped = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stopped.set())

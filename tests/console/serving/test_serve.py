@@ -26,6 +26,8 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_ports
 from tests.console.support.serving import ServeProcess
 from tests.support import grpc_stubs as services
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ETCD, KEYDECK, PROGRAMS, kinds, program
 from tests.support.programs.etcd_binaries import REPOSITORY
 
@@ -50,7 +52,7 @@ def test_serve_creates_its_files_at_the_first_start_and_reuses_them(served: Serv
     served.start()
     data = served.data_dir
     password = served.password
-    assert password
+    assert password and "no alert recipients" in served.output()
     assert mode(data) == 0o700
     for name in ("secret-key", "encryption-key", "console.sqlite3"):
         assert mode(data / "console" / name) == 0o600
@@ -89,6 +91,31 @@ def test_console_exits_although_a_thread_is_blocked(tmp_path: Path) -> None:
         assert process.stop() == 0
     finally:
         process.kill()
+
+
+def test_rejected_certificate_is_not_logged_as_corruption(tmp_path: Path) -> None:
+    authority = Authority()
+    ca, _ = authority.identity.write(tmp_path, "ca")
+    cert, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
+    Authority().issue("foreign").write(tmp_path, "tls")
+    flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
+    tls = {
+        "tls_ca": ca.read_bytes(),
+        "tls_certificate": cert.read_bytes(),
+        "tls_key": key.read_bytes(),
+    }
+    with running_cluster(KEYDECK, tmp_path, flags=flags, tls=tls) as [member]:
+        process = ServeProcess(
+            tmp_path / "data",
+            flags=["--no-member", f"--endpoints={member.client_url}"],
+            environment={"KEYDECK_CLUSTER_CERTIFICATES": str(tmp_path)},
+        )
+        process.spawn()
+        try:
+            process.wait_until(lambda: member.log().count("rejected connection") >= 3)
+        finally:
+            process.kill()
+    assert "Corruption detected" not in process.output()
 
 
 def ports_ten_apart(count: int) -> tuple[int, int]:
