@@ -52,7 +52,7 @@ def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
             int(alert.started_at.timestamp()),
             int(alert.resolved_at.timestamp()) if alert.resolved_at else until,
             "danger" if alert.severity == Alert.Severity.CRITICAL else "warn",
-            alert.title,
+            _alert_label(alert),
             is_ongoing=alert.resolved_at is None,
         )
         for alert in alerts.exclude(resolved_at__lt=_time(first)).order_by("-id")[:EVENTS_MAX]
@@ -87,7 +87,7 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
     events = []
     for row in rows[:EVENTS_MAX]:
         second = int(row.at.timestamp())
-        events.append(Event(second, second, "info", _label(row), row.account_name))
+        events.append(Event(second, second, "info", _action_label(row), row.account_name))
     for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
         name = f"Leader {change.before} → {change.after}"
         if change.before == change.after:
@@ -96,12 +96,19 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
     return events
 
 
-def _label(row: AuditRow) -> str:
+def _alert_label(alert: Alert) -> str:
+    members = ", ".join(alert.first_members)
+    return f"{alert.title}: {members}" if members else alert.title
+
+
+def _action_label(row: AuditRow) -> str:
     """Return a short name for an action, such as "Add learner m4". The audit log also has the
     member's URLs or ID."""
     verb = row.action.replace(" member as", "").removesuffix(" member")
     words = [word for word in row.target.split() if "://" not in word]
-    if verb in ("promote", "remove"):
+    if row.target and not words:
+        words = [row.target.rpartition("://")[2]]  # the address of a new member without a name
+    elif verb in ("promote", "remove"):
         words = words[:-1]  # the member's name is followed by its ID
     return " ".join([verb.capitalize(), *words])
 

@@ -62,4 +62,8 @@ def test_charts_update_automatically(served: ServeProcess) -> None:
                 plot, source_position={"x": 20, "y": 50}, target_position={"x": 300, "y": 50}
             )
             expect(page).to_have_url(re.compile(r"first=\d+&until=\d+"))
+            page.go_back()
+            page.set_viewport_size({"width": 390, "height": 844})
+            page.locator(".u-label").nth(1).evaluate("label => label.append('-long'.repeat(20))")
+            tab.assert_fits()
             tab.assert_no_errors()

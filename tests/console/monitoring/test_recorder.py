@@ -24,7 +24,7 @@ from console.monitoring.thinning import (
     FINE_SECONDS,
     thin,
 )
-from console.pages.charts.events import change_events
+from console.pages.charts.events import alert_events, change_events
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import select, states, texts
 from tests.support.members.servers import wait_until
@@ -163,7 +163,7 @@ def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> 
     ("action", "target", "label"),
     [
         ("add member as learner", "m4 http://10.0.0.4:2380 http://m4:2380", "Add learner m4"),
-        ("add member as voter", "http://10.0.0.4:2380", "Add voter"),
+        ("add member as voter", "http://10.0.0.4:2380", "Add voter 10.0.0.4:2380"),
         ("promote member", "m4 c068da6aa3b6cd7a", "Promote m4"),
         ("update member", "m4 https://10.0.0.5:2380", "Update m4"),
         ("remove member", "c068da6aa3b6cd7a c068da6aa3b6cd7a", "Remove c068da6aa3b6cd7a"),
@@ -177,6 +177,13 @@ def test_event_label_has_no_url_and_names_its_member_once(
     AuditRow.objects.create(cluster=offline_cluster, action=action, target=target)
     [event] = change_events(offline_cluster, TimeSpan(0, int(time()) + 60, 60))
     assert event.name == label
+
+
+def test_alert_label_names_its_members(offline_cluster: Cluster) -> None:
+    fields = {"key": "k", "severity": 1, "fired_at": now(), "first_members": ["m1", "m2"]}
+    offline_cluster.alerts.create(title="Member down", **fields)
+    [event] = alert_events(offline_cluster, 0, int(time()) + 60)
+    assert event.name == "Member down: m1, m2"
 
 
 @pytest.mark.parametrize("problem", ["", "old alert", "alert", "missed poll"])
