@@ -432,7 +432,10 @@ def verify(
     if not (at or rev):
         check_newest_snapshots(catalog.of_timeline(timeline) if timeline else catalog)
         if problem := moment.period.users_problem(SystemClock().wall()):
-            raise CommandFailed(f"the backup is incomplete: {problem}")
+            raise CommandFailed(
+                f"the backup is incomplete: {problem}. If the backup has ended, add `--rev "
+                f"{moment.revision}` to check its keys, and to see when the users were last known"
+            )
     with unwinding_on_signals():
         restored = verify_moment(moment)
     data = {

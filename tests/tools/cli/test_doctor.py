@@ -150,7 +150,7 @@ def test_backup_without_the_current_users_fails_until_they_are_copied(tmp_path: 
     assert finding.id == "backup-failed" and "snapshots are failing" in finding.summary
     verified = call("backup", "verify", target.url)
     assert verified.code == 1 and "snapshots are failing" in verified.err
-    assert call("backup", "verify", target.url, "--rev=72").code == 0
+    assert call("backup", "verify", target.url, *verified.err.split("`")[1].split()).code == 0
     assert call("backup", "download", target.url, str(tmp_path / "saved.db")).code == 0
 
     write_users_files(target, series, f"{events} 3")
