@@ -82,7 +82,8 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
         raise CommandFailed(
             "no member can be added during a CORRUPT alarm, because it may copy wrong data. "
             "Compare the hashes with `kvctl endpoint hashkv --cluster`. If a member differs, add "
-            "`--replace NAME` to replace it. If all agree, run `kvctl alarm disarm` and join again"
+            "`--replace NAME` to replace it, and compare again. When all agree, run `kvctl alarm "
+            "disarm`"
         )
 
     remove_first, remove_last = _removals(local_member, replaced, is_voter=is_voter)
