@@ -110,15 +110,20 @@ def _is_mistaken_for_self_signed(path: str, key_path: str, ca_path: str) -> bool
 
 
 def _is_named_like_its_ca(path: str) -> bool:
-    """Whether a certificate is its own issuer by name and key type, but not by its signature."""
+    """Whether a certificate is its own issuer by name, although another key has signed it."""
     from cryptography import exceptions, x509  # slow to import
 
     try:
         with warnings.catch_warnings(action="ignore"):
             certificate = x509.load_pem_x509_certificate(read_file(path))
+            subject = certificate.subject
+            issuer = certificate.issuer
+            if subject.public_bytes() != issuer.public_bytes():
+                # OpenSSL ignores the case and the encoding of names.
+                return subject.rfc4514_string().lower() == issuer.rfc4514_string().lower()
             certificate.verify_directly_issued_by(certificate)
     except exceptions.InvalidSignature:
         return True
     except (ValueError, TypeError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
-        pass  # another name or key type, or a file that this parser rejects
+        pass  # another key type, or a file that this parser rejects
     return False

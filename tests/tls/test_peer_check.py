@@ -111,6 +111,12 @@ def test_certificate_named_like_its_ca_is_reported_if_and_only_if_the_handshake_
             handshake(settings.server_context(), settings.client_context())
 
 
+def test_subject_that_differs_from_the_cas_only_in_spelling_is_reported(files: Files) -> None:
+    cert, key = files.authority.issue_namesake(upper_case=True).write(files.directory, "namesake")
+    settings = TlsSettings(str(cert), str(key), trusted_ca_file=str(files.ca))
+    assert "same subject" in peer_tls_problem(settings)
+
+
 def test_certificate_named_like_its_ca_is_reported_only_where_it_is_verified(files: Files) -> None:
     cert, key = named_like_its_ca(files)
     assert cert in peer_tls_problem(TlsSettings(cert, key))

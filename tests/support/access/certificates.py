@@ -85,14 +85,18 @@ class Authority:
         address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
         return self.issue_client(common_name, extensions=(address, *extensions))
 
-    def issue_namesake(self, *extensions: x509.ExtensionType, key: Any = None) -> Identity:
+    def issue_namesake(
+        self, *extensions: x509.ExtensionType, key: Any = None, upper_case: bool = False
+    ) -> Identity:
         """Issue a certificate for 127.0.0.1 with this authority's own subject. By default, its key
         has the type of the authority's key."""
         ca = x509.load_pem_x509_certificate(self.certificate)
         key = key or ec.generate_private_key(ec.SECP256R1())
         builder = x509.CertificateBuilder(
             ca.subject,
-            ca.subject,
+            x509.Name.from_rfc4514_string(ca.subject.rfc4514_string().upper())
+            if upper_case
+            else ca.subject,
             key.public_key(),
             x509.random_serial_number(),
             ca.not_valid_before_utc,
