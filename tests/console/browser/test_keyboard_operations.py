@@ -295,9 +295,10 @@ def test_user_can_compare_members_analyze_sizes_and_compact_by_keyboard(
     keys.submit()
     keys.at.reload_until(".sentence", "ok")
     keys.link("Compare hashes")
-    keys.button("Compare now")
-    expect(page.locator(".sentence")).to_be_visible()
-    keys.at.reload_until(".sentence", "ok")
+    keys.to("button", "Compare now")
+    keys.press("Enter")
+    expect(page.locator(".sentence")).to_have_attribute("data-state", "ok")
+    assert "start" not in page.url, "Reload would compare again"
     keys.link("Maintenance")
     keys.link("Storage by prefix")
     keys.button("Scan the keyspace")

@@ -135,8 +135,8 @@ def test_revisions_of_a_large_import_are_not_recent(as_viewer, store, prefix, mo
     # The button turns the page, but a reload must not search again.
     address = select(page, "form.costly")[0]["hx-replace-url"]
     assert f"at={later - 1}" in address
-    monkeypatch.delattr(WatchStream, "create")
-    assert "older" in states(as_viewer.get(address))
+    reloaded = as_viewer.get(address)
+    assert "older" in states(reloaded) and not revisions(reloaded.text)
 
 
 def test_older_page_without_changes_does_not_deny_the_newer_ones(as_viewer, store, prefix) -> None:
