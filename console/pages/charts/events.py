@@ -5,6 +5,7 @@ the measurements of one member in one slot."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -97,8 +98,12 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
 
 
 def _alert_label(alert: Alert) -> str:
-    members = ", ".join(alert.first_members)
-    return f"{alert.title}: {members}" if members else alert.title
+    """Return the title, followed by the alert's members unless it already names one of them."""
+    members = alert.first_members
+    is_named = any(re.search(rf"(?<!\w){re.escape(name)}(?!\w)", alert.title) for name in members)
+    if is_named or not members:
+        return alert.title
+    return f"{alert.title}: {', '.join(members)}"
 
 
 def _action_label(row: AuditRow) -> str:

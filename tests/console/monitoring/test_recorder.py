@@ -179,11 +179,24 @@ def test_event_label_has_no_url_and_names_its_member_once(
     assert event.name == label
 
 
-def test_alert_label_names_its_members(offline_cluster: Cluster) -> None:
-    fields = {"key": "k", "severity": 1, "fired_at": now(), "first_members": ["m1", "m2"]}
-    offline_cluster.alerts.create(title="Member down", **fields)
+@pytest.mark.parametrize(
+    ("title", "members", "label"),
+    [
+        ("m1 is down", ["m1"], "m1 is down"),
+        ("m2 is down", ["m1", "m2"], "m2 is down"),  # m1 has returned
+        ("No response from m1, m2", ["m1", "m2"], "No response from m1, m2"),
+        ("m1: errors", ["m1"], "m1: errors"),
+        ("Certificate rejected", ["a", "b"], "Certificate rejected: a, b"),
+        ("No quorum", [], "No quorum"),
+    ],
+)
+def test_alert_label_names_its_members_once(
+    offline_cluster: Cluster, title: str, members: list[str], label: str
+) -> None:
+    fields = {"key": "k", "severity": 1, "fired_at": now(), "first_members": members}
+    offline_cluster.alerts.create(title=title, **fields)
     [event] = alert_events(offline_cluster, 0, int(time()) + 60)
-    assert event.name == "Member down: m1, m2"
+    assert event.name == label
 
 
 @pytest.mark.parametrize("problem", ["", "old alert", "alert", "missed poll"])
