@@ -361,9 +361,10 @@ class WorkLimits:
 class BackendLimits:
     """The size of the steps in which an `LmdbBackend` works. Tests pass in lower values."""
 
-    defragment_step_bytes: int = 8 * 1024 * 1024
-    """The bytes that a defragmentation copies between two flushes, in addition to the new
-    records."""
+    defragment_step_bytes: int = 2 * 1024 * 1024
+    """The bytes that a defragmentation copies between two flushes if there are no new records. A
+    sync of the WAL can wait for a whole step, which takes 80 ms at 25 MB/s. With 1 MiB, the copy's
+    own syncs would make it a third slower on a fast disk."""
     flush_slice_tombstones: int = 250
     """Tombstones of a long deletion that the flush thread writes per pause of the event loop."""
     scrub_step_rows: int = 500

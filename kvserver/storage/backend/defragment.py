@@ -113,9 +113,9 @@ class DefragmentJob:
         discard(self._temporary)
 
     def _step(self, pause: Pause) -> Environment:
-        """Copy the next rows and commit them. A step copies more bytes than were appended since the
-        last step. Otherwise the copy would never catch up with a busy member."""
-        budget_bytes = self._step_bytes + self._appended_bytes
+        """Copy the next rows and commit them. A step also copies twice the bytes that were appended
+        since the last step. So under any load, the data can only about double during the copy."""
+        budget_bytes = self._step_bytes + 2 * self._appended_bytes
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
             self._copy = Environment(self._temporary, self._map_size_bytes)

@@ -328,6 +328,30 @@ def test_unfinished_copy_is_deleted_with_the_file_that_it_copies(
     assert not list(tmp_path.glob("db.tmp*"))
 
 
+def test_defragmentation_under_heavy_writes_ends_when_the_database_has_about_doubled(
+    open_lmdb: Open,
+) -> None:
+    backend = open_lmdb(limits=SHORT_STEPS)
+    mains = count(1)
+
+    def append(records: int) -> None:
+        for main in islice(mains, records):
+            backend.append(revision_key(main), bytes(100))
+        flush(backend)
+
+    append(1000)
+    for _ in range(14):
+        job = backend.begin_defragment()
+        assert job is not None
+        job.run(NO_PAUSE)
+        result, close_old = backend.finish_defragment(job)
+        close_old.run(NO_PAUSE)
+        if result.is_finished:
+            break
+        append(100)
+    assert result.is_finished and not result.failure
+
+
 def test_defragmentation_gives_up_before_it_takes_the_space_that_writes_need(
     open_lmdb: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
