@@ -289,9 +289,9 @@ class MonitoringApp:
         if not self.are_client_ports_open:
             raise errors.RequestError("the member is still starting: it is waiting for a quorum")
         await self._reads.readable()
-        # Also wait for pending WAL writes, so that a stalled disk fails the check, as in etcd.
+        # Also wait for the current WAL write, so that a stalled disk fails the check, as in etcd.
         written = asyncio.Event()
-        self._storage.after_appends(written.set)
+        self._storage.appender.after_current_write(written.set)
         try:
             async with asyncio.timeout(self._runtime.request_timeout_seconds):
                 await written.wait()

@@ -7,7 +7,7 @@ Each iteration does three things:
 3. It applies the committed entries, and responds to the clients that wait for them.
 
 The loop never waits for the disk. A thread writes the WAL, and the end of each write starts another
-iteration. Proposals that arrive during a write form the next batch (group commit).
+iteration. Proposals and entries that arrive during a write form the next batch (group commit).
 
 Start reading at `_iterate`. The parts are built in `app/member_parts.py`."""
 
@@ -195,8 +195,8 @@ class MemberLoop:
             self._install(step.snapshot)
 
     def _append_entries(self, step: AppendEntries) -> None:
-        """Start a WAL write. If only the commit index has changed, write nothing now; the next
-        write includes that index."""
+        """Append to the WAL. If only the commit index has changed, write nothing now; the next
+        append includes that index."""
         if not step.must_sync:
             self._unsynced_hard_state = step.hard_state
             return
@@ -206,7 +206,8 @@ class MemberLoop:
             self._apply_loop.replayed_token_ttl_start = self._pauses.last_running_at
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None
-        self._storage.append(hard_state, step.entries, partial(self._appended, step.number))
+        done = partial(self._appended, step.number)
+        self._storage.appender.append(hard_state, step.entries, done)
 
     def _appended(self, number: int) -> None:
         """Handle the end of a WAL write, and start the next batch."""
@@ -303,7 +304,7 @@ class MemberLoop:
         if self._unsynced_hard_state is not None:
             # The commit index has to reach the disk now. Otherwise the member wouldn't apply this
             # conf change after a restart, and could wait for the vote of a removed member.
-            self._storage.append(self._unsynced_hard_state, [], self.wake)
+            self._storage.appender.append_separately(self._unsynced_hard_state, [], self.wake)
             self._unsynced_hard_state = None
         self.wake()
 
@@ -316,7 +317,8 @@ class MemberLoop:
         index in a crash, it would count two voters again, and could never win an election
         (spec/raft.md §10)."""
         self._is_saving_commit = True
-        self._storage.append(ready.hard_state, [], partial(self._commit_saved, ready))
+        done = partial(self._commit_saved, ready)
+        self._storage.appender.append_separately(ready.hard_state, [], done)
 
     def _commit_saved(self, ready: Ready) -> None:
         self._is_saving_commit = False

@@ -50,7 +50,7 @@ MODULES = {
     "member": "loop proposals reads runtime",
     "member/applying": "apply_loop apply_times",
     "member/consensus": "commit_broadcaster leadership pause_detector raft_messages",
-    "member/disk": "log_retention storage worker_thread",
+    "member/disk": "log_retention storage wal_appender worker_thread",
     "member/maintenance": "lease_revoker",
     "membership": "ids",
     "observability": "histogram request_times",

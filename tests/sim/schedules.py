@@ -12,6 +12,7 @@ from tests.support.models.linearizability import check
 from tests.support.models.watch_checks import StreamLog
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.damage import damage, data_files
+from tests.support.sim.lateness import find_lateness
 from tests.support.sim.machine import Machine, Process, peer_url
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.watching import WATCH
@@ -401,3 +402,8 @@ def repair_from_a_log_above_the_quota(scripted: Scripted) -> bool:
     except Violation:
         return True
     return isinstance(scripted.ask(machine.name, put(b"")), Exception)
+
+
+def load_on_unequal_disks(scripted: Scripted) -> bool:
+    """Check for late responses if one follower's syncs take ten times as long as the others'."""
+    return bool(find_lateness(scripted, (2, 2, 20), kills_leader=False))

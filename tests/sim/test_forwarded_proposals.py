@@ -35,7 +35,7 @@ def test_proposals_that_arrive_during_a_write_share_the_next_one(scripted: Scrip
     storage = scripted.leader.core.storage
     before = sum(storage.stats.wal_fsync.counts)
     answers = put_during_a_slow_write(scripted)
-    scripted.until(lambda: all(answers) and not storage.appends_under_way)
+    scripted.until(lambda: all(answers) and not storage.appender.writes_under_way)
     assert sum(storage.stats.wal_fsync.counts) - before == 2
 
 

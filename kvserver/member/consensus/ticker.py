@@ -82,14 +82,15 @@ class Ticker:
 
         Otherwise, with a very slow disk, each election would time out before the votes are written,
         and no leader would ever be elected."""
-        if self._node.is_leader or not self._storage.appends_under_way:
+        if self._node.is_leader or not self._storage.appender.writes_under_way:
             self._node.tick()
 
     def campaign_if_alone(self) -> None:
         """Campaign at once if this member is the only voter. No other member can be elected, so
         an election timeout would only delay the clients (spec/cluster.md §4)."""
         is_sole_voter = self._node.conf_state.voters == (self._node.id,)
-        if is_sole_voter and not self._leadership.leader and not self._storage.appends_under_way:
+        is_writing = self._storage.appender.writes_under_way > 0
+        if is_sole_voter and not self._leadership.leader and not is_writing:
             self._node.campaign()
             self._runtime.wakeup.request()
 

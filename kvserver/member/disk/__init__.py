@@ -1,7 +1,7 @@
 """Writes the WAL, the backend and snapshots in threads, and keeps them consistent.
 
-`storage.py` appends and flushes, `log_retention.py` discards old entries, and `defragmenter.py`
-rewrites the database. A failed sync is never retried.
+`wal_appender.py` appends, `storage.py` flushes, `log_retention.py` discards old entries, and
+`defragmenter.py` rewrites the database. A failed sync is never retried.
 
 A snapshot from the leader is installed in three steps:
 

@@ -21,6 +21,7 @@ from kvserver.limits import (
 )
 from kvserver.member.disk.interfaces import Disk
 from kvserver.member.disk.stats import StorageStats
+from kvserver.member.disk.wal_appender import WalAppender
 from kvserver.member.runtime import Runtime
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.membership import Membership
@@ -53,6 +54,7 @@ class LogRetention:
         self,
         runtime: Runtime,
         disk: Disk,
+        appender: WalAppender,
         node: RawNode,
         membership: Membership,
         stats: StorageStats,
@@ -64,6 +66,7 @@ class LogRetention:
         self._backend = disk.backend
         self._wal = disk.wal
         self._wal_thread = disk.wal_thread
+        self._appender = appender
         self._snapshotter = disk.snapshotter
         self._node = node
         self._membership = membership
@@ -134,7 +137,7 @@ class LogRetention:
             self._log.info("saved snapshot", snapshot_index=snapshot.index)
             self._compact_log(snapshot.index)
 
-        self._wal_thread.submit(write, done)
+        self._appender.submit(write, done)
 
     def _compact_log(self, index: int) -> None:
         """Compact the in-memory raft log, keeping some entries for slow followers (spec/storage.md

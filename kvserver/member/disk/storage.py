@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from enum import Enum, auto
-from functools import partial
 from typing import Final
 
 from kvserver.limits import (
@@ -23,19 +22,18 @@ from kvserver.member.disk.interfaces import Disk
 from kvserver.member.disk.log_retention import LogRetention
 from kvserver.member.disk.read_ahead import ReadAhead
 from kvserver.member.disk.stats import StorageStats
+from kvserver.member.disk.wal_appender import WalAppender
 from kvserver.member.runtime import Runtime
 from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.membership import Membership
 from kvserver.platform import failpoints
 from kvserver.raft.rawnode import RawNode
-from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
+from kvserver.raft.types import ConfState, Snapshot
 from kvserver.storage.backend.api import BackendSnapshot, Job
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
-SLOW_SYNC_SECONDS: Final = 1.0
-"""A WAL write that takes longer is logged as a warning."""
 
 
 class _FlushThreadState(Enum):
@@ -58,19 +56,17 @@ class MemberStorage:
         self.received_index = ReceivedIndex()
         self.applied_index = disk.backend.applied_position.consistent_index
         """The index of the last raft entry whose changes are in the backend or its write buffer."""
-        self.appends_under_way = 0
-        self.retention = LogRetention(runtime, disk, node, membership, self.stats)
+        self.appender = WalAppender(runtime, disk, self.stats)
+        self.retention = LogRetention(runtime, disk, self.appender, node, membership, self.stats)
         self.is_installing = False
         """Whether a database from the leader is about to replace the local database."""
         self._loop = runtime.loop
         self._clock = runtime.clock
         self._wakeup = runtime.wakeup
-        self._log = runtime.log
         self._limits = runtime.limits
         self._flush_thread = disk.flush_thread
         self._wal = disk.wal
         self._snapshotter = disk.snapshotter
-        self._wal_thread = disk.wal_thread
         self._node = node
         self._membership = membership
         self._flush_interval_seconds = config.backend_batch_interval or FLUSH_INTERVAL_SECONDS
@@ -78,8 +74,6 @@ class MemberStorage:
         self._conf_state = node.conf_state
         self._conf_state_bytes = encode_conf_state(node.conf_state)
         self._conf_state_index = 0
-        self._unwritten_bytes = 0
-        self._append_started = 0.0
         self._is_backlogged = False
         """Whether changes are applied faster than the disk can write them."""
         self._flush_state = _FlushThreadState.IDLE
@@ -97,53 +91,16 @@ class MemberStorage:
 
     @property
     def may_append(self) -> bool:
-        """Whether new raft entries may be written to the WAL now. Entries that arrive during a
-        write are collected for the next write (group commit)."""
-        return not (self.appends_under_way or self._is_backlogged)
+        """Whether a leader may append proposals to its log now. Those that arrive during a WAL
+        write are collected, so that they share the next write and the next message."""
+        return not (self.appender.writes_under_way or self._is_backlogged)
 
     @property
     def is_disk_behind(self) -> bool:
         """Whether the disk is so far behind that more entries from the leader would only fill the
         memory."""
-        return self._is_backlogged or self._unwritten_bytes > self._limits.unwritten_bytes_max
-
-    @property
-    def append_seconds(self) -> float:
-        """How long the current WAL write has been running; 0 if there is none."""
-        return self._clock.monotonic() - self._append_started if self.appends_under_way else 0.0
-
-    def append(
-        self, hard_state: HardState | None, entries: list[Entry], done: Callable[[], None]
-    ) -> None:
-        """Write and sync a hard state and raft entries in the WAL thread, then call `done` on the
-        event loop."""
-
-        def finished(took_seconds: float) -> None:
-            self.appends_under_way -= 1
-            self._append_started = self._clock.monotonic()  # the next write, if any, starts now
-            self._unwritten_bytes -= size
-            self.stats.wal_fsync.observe(took_seconds)
-            if took_seconds > SLOW_SYNC_SECONDS:
-                self._log.warn(
-                    "slow fdatasync", took=took_seconds, expected_duration=SLOW_SYNC_SECONDS
-                )
-            done()
-
-        batch = self._wal.encode(hard_state, entries, True)
-        size = len(batch.data)
-        self.stats.wal_bytes += size
-        self._unwritten_bytes += size
-        if not self.appends_under_way:
-            self._append_started = self._clock.monotonic()
-        self.appends_under_way += 1
-        self._wal_thread.submit(partial(self._wal.write, batch), finished)
-
-    def after_appends(self, done: Callable[[], None]) -> None:
-        """Call `done` when the WAL writes that are in progress have finished."""
-        if self.appends_under_way:
-            self._wal_thread.submit(lambda: None, lambda took_seconds: done())
-        else:
-            done()
+        unwritten_bytes = self.appender.unwritten_bytes
+        return self._is_backlogged or unwritten_bytes > self._limits.unwritten_bytes_max
 
     # -- the backend
 
@@ -295,7 +252,7 @@ class MemberStorage:
             self._wal.write(record)
             failpoints.hit("raftAfterSaveSnap")
 
-        self._wal_thread.submit(write, lambda took: self.stats.snapshot_save.observe(took))
+        self.appender.submit(write, lambda took: self.stats.snapshot_save.observe(took))
 
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
         """Replace the backend's file with the database that was received with `snapshot`, then call

@@ -126,7 +126,7 @@ class MaintenanceService:
             yield errors.NoLeader.message
         for member_id, kind in self._alarms.pairs():
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
-        if self._storage.append_seconds > self._runtime.request_timeout_seconds:
+        if self._storage.appender.write_seconds > self._runtime.request_timeout_seconds:
             yield errors.DISK_STALLED
 
     def defragment(self, call: AnyCall, body: bytes) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kvserver.raft.types import ConfState, Entry, HardState
@@ -39,6 +40,24 @@ class AppendBatch(NamedTuple):
     is_snapshot: bool = False
     hard_state: HardState = _NO_STATE
     """The WAL's latest hard state after this batch."""
+
+
+def join_batches(batches: Sequence[AppendBatch]) -> AppendBatch:
+    """Return one batch with the records of `batches`, which must follow one another in the same
+    segment. Only the last batch may have a `Cut`."""
+    last = batches[-1]
+    if len(batches) == 1:
+        return last
+    for before, after in pairwise(batches):
+        assert before.cut is None, "a joined write would span two WAL segments"
+        assert after.offset == before.offset + len(before.data), "WAL batches are out of order"
+    return AppendBatch(
+        data=b"".join([batch.data for batch in batches]),
+        offset=batches[0].offset,
+        must_sync=any(batch.must_sync for batch in batches),
+        cut=last.cut,
+        hard_state=last.hard_state,
+    )
 
 
 class Position(NamedTuple):

@@ -6,7 +6,7 @@ writes that batch. Each method belongs to one thread:
 
 - before the WAL thread starts: `create`, `open` and `read_all`;
 - the event loop: `encode` and `encode_snapshot`;
-- the WAL thread: `write`, `release_to` and `close`.
+- the WAL thread: `write`, `write_joined`, `release_to` and `close`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,13 @@ from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.wal.encoder import AppendBatch, Position, WalEncoder, segment_head
+from kvserver.storage.wal.encoder import (
+    AppendBatch,
+    Position,
+    WalEncoder,
+    join_batches,
+    segment_head,
+)
 from kvserver.storage.wal.end_file import EndFile, WalEnd
 from kvserver.storage.wal.errors import WalError, WalExists, WalLocked
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
@@ -207,6 +213,10 @@ class Wal:
         """Write one batch, and sync it if `must_sync` is set. Raises `WalWriteFailed` on a disk
         error; all later writes then fail too."""
         self._writer.write(batch)
+
+    def write_joined(self, batches: Sequence[AppendBatch]) -> None:
+        """Like `write`, but write consecutive batches of one segment with a single sync."""
+        self._writer.write(join_batches(batches))
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Encode, write and sync a hard state and entries in this thread. For tools and tests."""

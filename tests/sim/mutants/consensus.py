@@ -1,9 +1,10 @@
-"""Bugs in raft and its requests for linearizable reads."""
+"""Bugs in raft, the writing of its log, and its requests for linearizable reads."""
 
 from __future__ import annotations
 
 import pytest
 
+from kvserver.member.disk.wal_appender import WalAppender
 from kvserver.member.reads import ReadIndexQueue, ReadRound
 from kvserver.raft.rawnode import RawNode
 from tests.sim import schedules
@@ -46,7 +47,13 @@ def only_voter_reads_before_applying(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RawNode, "is_read_index_applied", is_read_index_applied)
 
 
+def syncs_each_append_separately(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: a follower has no group commit, so it falls behind a leader with a faster disk."""
+    monkeypatch.setattr(WalAppender, "append", WalAppender.append_separately)
+
+
 MUTANTS = by_name(
+    Mutant(syncs_each_append_separately, schedule=schedules.load_on_unequal_disks, cluster_size=3),
     Mutant(repeats_a_read_with_its_context),
     Mutant(only_voter_reads_before_applying),
     Mutant(raft_mutants.votes_twice_in_a_term, 2, "InvariantViolation"),

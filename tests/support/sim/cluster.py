@@ -208,7 +208,7 @@ class Cluster:
         failpoints.disarm_all()
         for machine in self.machines.values():
             if (process := machine.process or machine.repairing) is not None:
-                process.loop.kill()
+                process.kill()
         self.loop.kill()
 
     def _run(self) -> None:

@@ -10,13 +10,15 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
+from greenlet import getcurrent, greenlet
+
 from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend.api import NO_PAUSE, Job, Pair
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
 from tests.support.storage.memory_backend import Contents, MemoryBackend
-from tests.support.storage.sim_fs import Crash, Directory, SimFs
+from tests.support.storage.sim_fs import Directory, SimFs
 
 Latency = Callable[[], float]
 NUMBER_BYTES = 8
@@ -151,60 +153,61 @@ class _Nothing:
 
 
 class SimAppendThread:
-    """Replaces the WAL's WorkerThread: same interface and order, simulated time."""
+    """Replaces the WAL's WorkerThread: same interface and order, simulated time.
+
+    A job starts as soon as the thread is free, and takes time only in its syncs. It runs in a
+    greenlet, which is suspended during each sync. A crash at that moment can lose any part of the
+    changes that the sync would have made durable."""
 
     def __init__(
         self,
         loop: SimLoop,
+        fs: SimFs,
         on_fatal: Callable[[BaseException], None],
         latency: Latency,
     ) -> None:
         self._loop = loop
+        self._fs = fs
         self._on_fatal = on_fatal
         self._latency = latency
         self._jobs: deque[tuple[Callable[[], None], Callable[[float], None]]] = deque()
-        self._is_busy = False
-        self._is_running = False
-        self._has_failed = False
-
-    def start(self) -> None:
-        """Do nothing: there is no thread."""
-
-    def stop(self) -> None:
-        self._jobs.clear()
+        """The unfinished jobs. The first is running, or has failed."""
+        self._running = greenlet()
+        self._started_at = 0.0
 
     def submit(self, job: Callable[[], None], done: Callable[[float], None]) -> None:
         self._jobs.append((job, done))
-        if not self._is_busy and not self._has_failed:
-            self._begin()
+        if len(self._jobs) == 1:
+            self._loop.call_soon(self._begin)
 
     def _begin(self) -> None:
-        self._is_busy = True
-        seconds = self._latency()
-        self._loop.world.call_later(seconds, self._loop, self._finish, seconds)
+        job, _ = self._jobs[0]
+        self._running = greenlet(job)
+        self._started_at = self._loop.world.now
+        self._run_until_sync()
 
-    def _finish(self, seconds: float) -> None:
-        job, done = self._jobs.popleft()
-        self._is_running = True
+    def _run_until_sync(self) -> None:
+        self._fs.wait_for_sync = getcurrent().switch
         try:
-            job()
+            self._running.switch()
         except Exception as error:
-            self._has_failed = True
             self._loop.call_soon(self._on_fatal, error)
             return
-        self._is_running = False
-        self._loop.call_soon(done, seconds)
-        self._is_busy = False
+        finally:
+            self._fs.wait_for_sync = None
+        if not self._running.dead:
+            self._loop.world.call_later(self._latency(), self._loop, self._run_until_sync)
+            return
+        _, done = self._jobs.popleft()
+        self._loop.call_soon(done, self._loop.world.now - self._started_at)
         if self._jobs:
-            self._begin()
+            self._loop.call_soon(self._begin)
 
-    def crash(self, fs: SimFs, rng: random.Random) -> None:
-        """Simulate a crash in the middle of the current job, after some of its system calls. Later
-        jobs don't run."""
-        if self._is_busy and self._jobs and not self._is_running and rng.random() < 0.5:
-            fs.crash_at = fs.calls + rng.randint(1, 4)
-            with suppress(Crash, Death, Exception):  # it may reach a failpoint again
-                self._jobs[0][0]()
+    def kill(self) -> None:
+        """End a job that waits for a sync. The garbage collector can't free such a greenlet."""
+        is_unfinished = bool(self._running)
+        if is_unfinished and self._running is not getcurrent():
+            self._running.throw()
 
 
 class SimFlushThread:

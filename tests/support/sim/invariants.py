@@ -81,6 +81,14 @@ class WatchedLog:
 
     def write(self, batch: Any) -> None:
         self._wal.write(batch)
+        self._written(batch)
+
+    def write_joined(self, batches: Sequence[Any]) -> None:
+        self._wal.write_joined(batches)
+        for batch in batches:
+            self._written(batch)
+
+    def _written(self, batch: Any) -> None:
         _, (hard_state, index, term, is_snapshot) = self._summaries.pop(id(batch))
         durable = self._durable
         if is_snapshot:  # it counts once the commit index covers it

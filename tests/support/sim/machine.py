@@ -329,7 +329,7 @@ class Process:
         self.fabric.names[found.member_id] = self.name
         found.wal = self.invariants.watch_log(self, found)
         found.backend = WatchedBackend(self, found.backend)  # type: ignore[assignment]
-        self.append = SimAppendThread(loop, self.fatal, machine.latency)
+        self.append = SimAppendThread(loop, disk.fs, self.fatal, machine.latency)
         self.flush = SimFlushThread(loop, self.fatal, machine.latency)
         self.transfers = Transfers(self, layout.snap)
         deps = Dependencies(
@@ -633,19 +633,24 @@ class Process:
         if self.fabric.processes.get(self.name) is self:
             del self.fabric.processes[self.name]
         machine.process = machine.repairing = None
-        if hasattr(self, "append"):
-            self.append.crash(machine.disk.fs, machine.rng)
+        if hasattr(self, "flush"):
             self.flush.crash(machine.rng)
         if hasattr(self, "transfers"):
             self.transfers.crash(machine.rng)
         machine.disk.crash(machine.rng)
-        self.loop.kill()  # cleanup code of its coroutines must not touch files of the next process
+        self.kill()  # its cleanup code must not touch files of the next process
         machine.disk_fault_due = False
         self.invariants.died(self)
         callbacks = [*self.on_end, *self.open_calls.values()]
         self.on_end, self.open_calls = [], {}
         for callback in callbacks:
             callback()
+
+    def kill(self) -> None:
+        """End this process's coroutines and the job of its WAL thread."""
+        self.loop.kill()
+        if hasattr(self, "append"):
+            self.append.kill()
 
     def trace_sent(self, to: int, messages: Sequence[Message]) -> None:
         if self.world.lines is not None:

@@ -113,6 +113,8 @@ class SimFs:
         self.fail_at = fail_at
         self.fail_errno = fail_errno
         self.capacity = capacity
+        self.wait_for_sync: Callable[[], None] | None = None
+        """Called during each sync, before its changes are durable."""
         self.directories: dict[str, Directory] = {"/": Directory()}
         self._moved: list[tuple[str, str]] = []
         self._handles: dict[int, Inode] = {}
@@ -130,6 +132,10 @@ class SimFs:
         """Crash here if requested: the cache has been changed, but the disk hasn't."""
         if self.calls == self.crash_at:
             raise Crash
+
+    def _during_sync(self) -> None:
+        if self.wait_for_sync is not None:
+            self.wait_for_sync()
 
     def crash(self, seed: int | str) -> SimFs:
         """Return the file system after a crash. `seed` selects the unsynced changes that survive:
@@ -259,6 +265,7 @@ class SimFs:
         directory = self.directories[os.path.abspath(path)]
         self._before(f"syncdir {os.path.basename(path)}")
         self._between()
+        self._during_sync()
         directory.disk = dict(directory.live)
         directory.pending.clear()
         self._moved = [m for m in self._moved if os.path.dirname(m[1]) != os.path.abspath(path)]
@@ -300,11 +307,13 @@ class SimFs:
         inode.touch(offset, end)
         self._between()
         if sync:
+            self._during_sync()
             inode.flush(set(range(offset // SECTOR, (end + SECTOR - 1) // SECTOR)))
 
     def sync(self, handle: int) -> None:
         self._before("sync")
         self._between()
+        self._during_sync()
         inode = self._handles[handle]
         inode.flush(set(inode.dirty))
 
