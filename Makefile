@@ -112,7 +112,7 @@ lock: $(STAMP) ## Update the pinned versions in constraints.txt
 compile: $(RUN_STAMP) ## Compile the server's busiest modules
 	$(PY) -m kvserver.tools.compile $(if $(filter compile,$(MAKECMDGOALS)),$(ARGS))
 
-# Takes about 40 minutes. For example, ARGS="--only tls --rounds 3"
+# Takes about 45 minutes, and needs strace. For example, ARGS="--only tls --rounds 3"
 bench: $(STAMP) compile ## Compare Keydeck's speed with etcd's
 	$(PY) -m bench $(ARGS)
 

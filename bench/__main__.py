@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from bench import apiserver, bystander, operations, size, sizing, throughput
+from bench import apiserver, bystander, operations, size, sizing, throughput, unequal_disks
 from bench.clusters import WrongResult
 from bench.throughput import Setup
 from kvserver.platform.compiled import COMPILED_VARIABLE, compiled_directory
@@ -23,6 +23,7 @@ TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
         lambda rounds, scale: throughput.compare(rounds, scale, Setup(has_user=True)),
     ),
     "apiserver": ("Three members under a load like Kubernetes'", apiserver.compare),
+    "unequal": ("Three members, of which one has a slower disk", unequal_disks.compare),
     "bystander": ("Ten repeating lists of 5 MB on the same TLS connection", bystander.compare),
     "operations": ("Restore, save, restart and join", operations.compare),
     "sizing": ("Processor time of the busiest member for each call", sizing.compare),

@@ -35,6 +35,16 @@ def test_bystander_benchmark_times_puts_and_events(capsys: pytest.CaptureFixture
 
 
 @pytest.mark.system("bench")
+def test_unequal_disks_benchmark_times_each_member_and_both_kills(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    main(["--only=unequal", "--rounds=1", "--scale=0.1"])
+    table = capsys.readouterr().out
+    assert table.count("| put at ") == table.count("| get at ") == 3
+    assert table.count("| pause after ") == 2
+
+
+@pytest.mark.system("bench")
 def test_console_benchmark_follows_links_to_pages_and_tabs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
