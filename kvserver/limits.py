@@ -68,6 +68,8 @@ FLUSH_SLICE_REMOVALS: Final = 200
 Each removal takes about 5 us."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
 """Bytes that the flush thread writes per pause of the event loop, rounded up to a whole record."""
+FLUSH_SECONDS_WARN: Final = 1.0
+"""A flush that has been running for longer is reported in the log and by the diagnosis."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
 COMPACTION_FLUSH_BYTES: Final = 1024 * 1024

@@ -156,6 +156,7 @@ class PeriodicTasks:
         # client.
         self._storage.backend.raise_if_damaged()
         self._ticker.tick(self._clock.monotonic())
+        self._storage.warn_if_flush_is_slow()
         self._log.summarize_if_due()
 
     # -- leases (spec/lease.md §8)

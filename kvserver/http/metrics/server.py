@@ -128,6 +128,11 @@ def register_settings(registry: Registry, config: Config) -> None:
         lambda: config.auto_compaction_retention_min,
     )
     registry.gauge(
+        "keydeck_election_timeout_seconds",
+        "The value of --election-timeout.",
+        lambda: config.election_timeout / 1000,
+    )
+    registry.gauge(
         "keydeck_force_new_cluster_enabled",
         "1 if --force-new-cluster is set.",
         lambda: config.force_new_cluster,

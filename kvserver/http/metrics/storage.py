@@ -48,6 +48,11 @@ def register_disk(
         "etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.", lambda: stats.wal_bytes
     )
     registry.gauge(
+        "keydeck_backend_commit_age_seconds",
+        "How long the current database commit has been running; 0 if there is none.",
+        lambda: storage.flush_seconds,
+    )
+    registry.gauge(
         "etcd_server_snapshot_apply_in_progress_total",
         "1 while a received snapshot is installed.",
         lambda: storage.is_installing,

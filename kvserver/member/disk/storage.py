@@ -17,6 +17,7 @@ from kvserver.limits import (
     FLUSH_BYTES_MAX,
     FLUSH_INTERVAL_SECONDS,
     FLUSH_RECORDS_MAX,
+    FLUSH_SECONDS_WARN,
 )
 from kvserver.member.disk.interfaces import Disk
 from kvserver.member.disk.log_retention import LogRetention
@@ -25,12 +26,14 @@ from kvserver.member.disk.stats import StorageStats
 from kvserver.member.disk.wal_appender import WalAppender
 from kvserver.member.runtime import Runtime
 from kvserver.membership.codec import encode_conf_state
+from kvserver.membership.ids import format_id
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.membership import Membership
 from kvserver.platform import failpoints
+from kvserver.platform.clock import Clock
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfState, Snapshot
-from kvserver.storage.backend.api import BackendSnapshot, Job
+from kvserver.storage.backend.api import BackendSnapshot, Job, Pause
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
@@ -42,6 +45,27 @@ class _FlushThreadState(Enum):
     IDLE = auto()
     FLUSHING = auto()
     OTHER_JOB = auto()
+
+
+class _TimedFlush:
+    """A flush that records when the flush thread starts it. Before that, it may wait for seconds
+    while the thread closes a replaced file."""
+
+    def __init__(self, job: Job, clock: Clock) -> None:
+        self.job = job
+        self.warn_after_seconds = FLUSH_SECONDS_WARN
+        self._clock = clock
+        self._started_at: float | None = None
+        """Set once, by the flush thread."""
+
+    def run(self, pause: Pause) -> None:
+        self._started_at = self._clock.monotonic()
+        self.job.run(pause)
+
+    @property
+    def seconds(self) -> float:
+        started_at = self._started_at
+        return 0.0 if started_at is None else self._clock.monotonic() - started_at
 
 
 class MemberStorage:
@@ -63,6 +87,7 @@ class MemberStorage:
         self._loop = runtime.loop
         self._clock = runtime.clock
         self._wakeup = runtime.wakeup
+        self._log = runtime.log
         self._limits = runtime.limits
         self._flush_thread = disk.flush_thread
         self._wal = disk.wal
@@ -81,7 +106,7 @@ class MemberStorage:
         """The arguments of `run_between_flushes`, until the flush thread is free."""
         self._is_flush_wanted = False
         self._timer: asyncio.TimerHandle | None = None
-        self._flush_started = 0.0
+        self._flush: _TimedFlush | None = None
         self.flushed_bytes = 0
         """Total size of the new records in all backend flushes that have started so far."""
         self._waiters: list[tuple[int, Callable[[], None]]] = []
@@ -138,14 +163,34 @@ class MemberStorage:
         job = self.backend.begin_flush()
         if job is not None:
             self._flush_state = _FlushThreadState.FLUSHING
-            self._flush_started = self._clock.monotonic()
+            self._flush = _TimedFlush(job, self._clock)
             self.flushed_bytes += self.backend.pending_bytes
-            self._flush_thread.submit(job, self._flushed)
+            self._flush_thread.submit(self._flush, self._flushed)
 
-    def _flushed(self, job: Job) -> None:
+    @property
+    def flush_seconds(self) -> float:
+        """How long the current flush has been running; 0 if there is none."""
+        return 0.0 if self._flush is None else self._flush.seconds
+
+    def warn_if_flush_is_slow(self) -> None:
+        """Log a slow flush while it runs, because it may never end. The warning is repeated each
+        time that the flush's age has doubled."""
+        flush = self._flush
+        if flush is not None and flush.seconds > flush.warn_after_seconds:
+            flush.warn_after_seconds = 2 * flush.seconds
+            self._log.warn(
+                "database commit is still running; the disk is slow or the processor is busy",
+                local_member_id=format_id(self._node.id),
+                took=flush.seconds,
+                expected_duration=FLUSH_SECONDS_WARN,
+            )
+
+    def _flushed(self, flush: Job) -> None:
+        assert isinstance(flush, _TimedFlush)
+        self._flush = None
         self._flush_state = _FlushThreadState.IDLE
-        durable = self.backend.finish_flush(job)
-        self.stats.backend_commit.observe(self._clock.monotonic() - self._flush_started)
+        durable = self.backend.finish_flush(flush.job)
+        self.stats.backend_commit.observe(flush.seconds)
         self._after_job(durable)
         # Take no snapshot before the last conf change is flushed. The snapshot would combine an
         # older index with the newer list of voters.
