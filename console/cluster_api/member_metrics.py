@@ -25,6 +25,7 @@ from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     EARLY_COMPACTION,
+    ELECTION_TIMEOUT,
     LAST_REPAIR,
     MEMORY_SHORTAGE,
     QUOTA,
@@ -49,6 +50,7 @@ METRIC_NAMES = (
     LAST_REPAIR,
     MEMORY_SHORTAGE,
     EARLY_COMPACTION,
+    ELECTION_TIMEOUT,
     RETENTION_MIN,
     QUOTA,
     VERSION,

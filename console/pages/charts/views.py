@@ -53,7 +53,9 @@ UNIX_SECONDS_MAX = 2**33
 OVERVIEW_CHARTS = 3
 """The number of charts on the overview page, which has room for one row."""
 SLOW_THRESHOLDS = {
-    name: (("Slow if sustained", 1000 * limit),) for name, limit in SLOW_SECONDS.items()
+    "fsync": (("Slow if sustained", 1000 * SLOW_SECONDS["fsync"]),),
+    "commit": (("Slow if sustained", 1000 * SLOW_SECONDS["commit"]),),
+    "network": (("Slow with default timeouts", 1000 * SLOW_SECONDS["network"]),),
 }
 
 

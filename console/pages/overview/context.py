@@ -35,11 +35,11 @@ class MemberRow:
 
     @property
     def slow_part(self) -> str:
-        """The member's slow resource: "disk", "network", or "" if neither is slow."""
+        """What is slow at the member: "writes", "round trips", or "" if neither is."""
         problem_ids = {finding.id for finding in self.problems}
         if problem_ids & {"slow-fsync", "slow-commit"}:
-            return "disk"
-        return "network" if "slow-network" in problem_ids else ""
+            return "writes"
+        return "round trips" if "slow-network" in problem_ids else ""
 
     @property
     def fsync_seconds(self) -> float | None:

@@ -71,8 +71,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a write"
-          description: Every write waits for the disks of a majority. Use faster volumes, or move other programs away.
+          summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to write its log"
+          description: Every write waits for the disks of a majority. Check whether the disk is slow or shared, or whether the member lacks processor time.
       - alert: EtcdManyLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
         labels: {severity: warning}

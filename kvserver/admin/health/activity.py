@@ -12,10 +12,12 @@ from kvserver.admin.health.facts import FullDisk, Member, Server
 from kvserver.admin.health.metrics import (
     ACTIVE_PEERS,
     CERTIFICATE_END,
+    COMMIT_AGE,
     CPU,
     DISK_FREE,
     DISK_NEEDED,
     EARLY_COMPACTION,
+    ELECTION_TIMEOUT,
     FAILED_PROBES,
     LATENCIES,
     MEMORY,
@@ -34,7 +36,7 @@ from kvserver.admin.health.metrics import (
 from kvserver.limits import PEER_PROBE_FAILURES_WARN
 
 ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *REQUEST_TIMES, *LATENCIES.values())
-LINK_AND_DISK_METRICS = (SERVER_ID, ACTIVE_PEERS, FAILED_PROBES, DISK_FREE, DISK_NEEDED)
+LINK_AND_DISK_METRICS = (SERVER_ID, ACTIVE_PEERS, FAILED_PROBES, DISK_FREE, DISK_NEEDED, COMMIT_AGE)
 SUSTAINED_INTERVALS = 3
 
 
@@ -129,6 +131,8 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
         early_compaction_time=metrics.total(EARLY_COMPACTION),
         memory_shortage=metrics.memory_shortage(),
         p99_seconds=p99_seconds,
+        peer_round_trip_seconds=p99_seconds.get("network", 0.0),
+        election_timeout_seconds=metrics.single(ELECTION_TIMEOUT),
     )
 
 
@@ -156,4 +160,5 @@ def with_links_and_disks(member: Member, metrics: Metrics) -> Member:
         connected_peers=connected if active else None,
         failing_peers=failing,
         full_disks=full_disks,
+        commit_age_seconds=metrics.total(COMMIT_AGE),
     )

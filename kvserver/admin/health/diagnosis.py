@@ -10,6 +10,7 @@ backup, is given only if members are confirmed to be down, or report that they h
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from collections import Counter
@@ -21,7 +22,7 @@ from typing import NamedTuple
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation, Server
 from kvserver.admin.health.links import connected_count, cut_links, is_connected
 from kvserver.errors import DISK_STALLED, NoLeader
-from kvserver.limits import CERTIFICATE_DAYS_MIN
+from kvserver.limits import CERTIFICATE_DAYS_MIN, FLUSH_SECONDS_WARN
 from kvserver.platform.clock import utc
 
 ELECTION_SECONDS_MAX = 3.0
@@ -43,17 +44,19 @@ DAY_SECONDS = 86_400
 SLOW_SECONDS = {"fsync": 0.032, "commit": 0.064, "network": 0.1024}
 """A latency counts as slow if its 99th percentile stays above this limit. The charts and the
 Prometheus rules use the same limits. The numbers are bounds of histogram buckets, because between
-two bounds, a percentile is only an estimate."""
-SLOW_TEXTS = {
-    "fsync": ("Writing the log to disk", "Give it a faster, dedicated disk."),
-    "commit": ("Committing to the database", "Give it a faster disk."),
-    "network": (
-        "A message to another member",
-        "Check the network, or raise --heartbeat-interval and --election-timeout on all members.",
-    ),
-}
+two bounds, a percentile is only an estimate. The limit for the network grows with the members'
+election timeout."""
+ROUND_TRIPS_PER_ELECTION_TIMEOUT = 10
+HEARTBEATS_PER_ELECTION_TIMEOUT = 10
+DISK_ACTIONS = {"fsync": "Writing the log to disk", "commit": "Committing to the database"}
+DISK_ADVICE = "Check whether its disk is slow or shared, or whether it lacks processor time."
+"""A member's timings of its disk include the time for which it waits for a processor."""
 ALARM_TEXT = re.compile(r"(?:memberID:\s*(?P<member_id>\d+)\s+)?alarm:\s*(?P<kind>\w+)")
 """Matches an alarm's text. etcd omits the member ID if it doesn't know which member differs."""
+DIFFERENT_DATA_ADVICE = (
+    "Look at what differs before you trust the majority, because a single member can be the intact "
+    "one. Replace the members that have the wrong data, or restore a backup."
+)
 COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
 
 
@@ -281,7 +284,8 @@ def diagnose(observation: Observation) -> Health:
         *_check_history(observation),
         *_check_raft(observation, rows, leader),
         *_check_memory(members),
-        *_check_latencies(members),
+        *_check_disk_latencies(members),
+        *_check_round_trips(members),
         *_check_clocks(members),
         *_check_versions(members),
     ]
@@ -545,9 +549,8 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             Severity.DANGER,
             "Data corrupt",
             "CORRUPT alarm: the members' data differs, and writes are rejected.",
-            "Compare the hashes to find the member that differs from the others; the alarm "
-            "may name an intact member. Replace the member that differs, compare again, and then "
-            "disarm the alarm.",
+            f"Compare the hashes; the alarm may name an intact member. {DIFFERENT_DATA_ADVICE} "
+            "Then compare again, and disarm the alarm.",
             "kvctl endpoint hashkv --cluster",
         )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
@@ -905,27 +908,74 @@ def _check_memory(members: Sequence[Member]) -> Iterator[Finding]:
             )
 
 
-def _check_latencies(members: Sequence[Member]) -> Iterator[Finding]:
-    """Report slow disks and networks, beginning with the member that is furthest over a limit."""
+def _check_disk_latencies(members: Sequence[Member]) -> Iterator[Finding]:
+    """Report slow writes, beginning with the member that is furthest over a limit."""
 
     def excess(member: Member) -> float:
-        return max(
-            member.p99_seconds.get(name, 0.0) / limit for name, limit in SLOW_SECONDS.items()
-        )
+        ratios = [member.p99_seconds.get(name, 0.0) / SLOW_SECONDS[name] for name in DISK_ACTIONS]
+        return max(*ratios, member.commit_age_seconds / SLOW_SECONDS["commit"])
 
     for member in sorted(members, key=excess, reverse=True):
-        for name, (action, advice) in SLOW_TEXTS.items():
+        for name, action in DISK_ACTIONS.items():
             seconds = member.p99_seconds.get(name, 0.0)
-            if seconds > SLOW_SECONDS[name]:
-                yield Finding(
-                    f"slow-{name}",
-                    Severity.WARN,
-                    f"{member.label} has a slow {'network' if name == 'network' else 'disk'}",
-                    f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99).",
-                    advice,
-                    member_id=member.id,
-                    about=(member.label,),
+            if name == "commit" and member.commit_age_seconds > FLUSH_SECONDS_WARN:
+                summary = (
+                    f"{action} takes {member.label} {member.commit_age_seconds:.1f} s or more."
                 )
+            elif seconds > SLOW_SECONDS[name]:
+                summary = f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99)."
+            else:
+                continue
+            yield Finding(
+                f"slow-{name}",
+                Severity.WARN,
+                f"{member.label} writes slowly",
+                summary,
+                DISK_ADVICE,
+                member_id=member.id,
+                about=(member.label,),
+            )
+
+
+def _check_round_trips(members: Sequence[Member]) -> Iterator[Finding]:
+    """Report round trips that are too long for the election timeout, beginning with the longest.
+
+    A member that reports its timeout is judged by the shortest one in the cluster, because any
+    member can start an election. For an etcd member, the default is assumed."""
+    timeouts = [each.election_timeout_seconds for each in members if each.election_timeout_seconds]
+    longest_seconds = _bucket_bound(max((m.peer_round_trip_seconds for m in members), default=0))
+    timeout_ms = 1000 * math.ceil(ROUND_TRIPS_PER_ELECTION_TIMEOUT * longest_seconds)
+    heartbeat_ms = timeout_ms // HEARTBEATS_PER_ELECTION_TIMEOUT
+    flags = f"--heartbeat-interval={heartbeat_ms} and --election-timeout={timeout_ms}"
+    for member in sorted(members, key=lambda member: -member.peer_round_trip_seconds):
+        if member.election_timeout_seconds:
+            limit_seconds = _bucket_bound(min(timeouts) / ROUND_TRIPS_PER_ELECTION_TIMEOUT)
+            remedy = f"set {flags} on all members."
+        else:
+            limit_seconds = SLOW_SECONDS["network"]
+            remedy = f"all members need {flags}. etcd doesn't report them, so this warning stays."
+        if member.peer_round_trip_seconds > limit_seconds:
+            bound_ms = 1000 * _bucket_bound(member.peer_round_trip_seconds)
+            yield Finding(
+                "slow-network",
+                Severity.WARN,
+                f"{member.label} has slow round trips",
+                f"Round trips from {member.label} to other members take {bound_ms / 2:.0f} to "
+                f"{bound_ms:.0f} ms.",
+                "Check the network and the members' processor load. If the distance explains it, "
+                + remedy,
+                member_id=member.id,
+                about=(member.label,),
+            )
+
+
+def _bucket_bound(seconds: float) -> float:
+    """Round up to a bound of the histogram of round trips, at least to the default limit. Each
+    bound is twice the previous one."""
+    bound = SLOW_SECONDS["network"]
+    while bound < seconds:
+        bound *= 2
+    return bound
 
 
 def _check_clocks(members: Sequence[Member]) -> Iterator[Finding]:

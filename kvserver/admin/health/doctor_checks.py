@@ -26,11 +26,13 @@ from kvserver.admin.health.activity import (
     with_links_and_disks,
     with_metrics,
 )
-from kvserver.admin.health.diagnosis import SLOW_SECONDS, Finding, Health, Severity, diagnose
+from kvserver.admin.health.diagnosis import Finding, Health, Severity, diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
+    COMMIT_AGE,
     EARLY_COMPACTION,
+    ELECTION_TIMEOUT,
     LAST_REPAIR,
     LATENCIES,
     MEMORY_SHORTAGE,
@@ -68,6 +70,7 @@ METRICS = (
     LAST_REPAIR,
     MEMORY_SHORTAGE,
     EARLY_COMPACTION,
+    ELECTION_TIMEOUT,
     RETENTION_MIN,
     QUOTA,
     VERSION,
@@ -167,56 +170,71 @@ class _Sampler:
         activities = [activity_between(*pair, INTERVAL_SECONDS) for pair in pairwise(self.readings)]
         return [activity for activity in activities if activity]
 
-    def sample_count(self) -> int:
-        """Return the number of intervals in which the member synced its log."""
-        return len(observed_seconds(self.intervals(), "fsync"))
+    def sample_count(self, latency: str) -> int:
+        """Return the number of intervals that measured a latency, such as "fsync"."""
+        return len(observed_seconds(self.intervals(), latency))
 
     def measured_member(self) -> Member:
         if not self.readings:
             return self.member
         first = self.readings[0]
         p99_seconds = sustained_p99_seconds(self.intervals())
-        if is_network_usually_slow(first):
-            p99_seconds["network"] = first.p99_seconds()["network"]
         offset = None if first.wall_seconds is None else first.wall_seconds - self._first_read_at
-        member = with_links_and_disks(with_metrics(self.member, first, p99_seconds), first)
-        return replace(member, clock_offset_seconds=offset)
+        return replace(
+            with_links_and_disks(with_metrics(self.member, first, p99_seconds), first),
+            clock_offset_seconds=offset,
+            commit_age_seconds=max(reading.total(COMMIT_AGE) for reading in self.readings),
+            peer_round_trip_seconds=usual_round_trip_seconds(first),
+        )
 
 
-def is_network_usually_slow(metrics: Metrics) -> bool:
-    """Whether most of a member's round trips to its peers were slow.
+def usual_round_trip_seconds(metrics: Metrics) -> float:
+    """Return the median of a member's round trips to its peers, or 0 if it has measured too few.
 
     Members probe each other only a few times a minute, so all probes since the start count. The
-    median is used, because the 99th percentile would report one past incident for days."""
-    median_seconds = metrics.quantile(LATENCIES["network"], 0.5) or 0.0
-    count = metrics.total(f"{LATENCIES['network']}_count")
-    return count >= ROUND_TRIPS_MIN and median_seconds > SLOW_SECONDS["network"]
+    99th percentile would report one past incident for days."""
+    if metrics.total(f"{LATENCIES['network']}_count") < ROUND_TRIPS_MIN:
+        return 0.0
+    return metrics.quantile(LATENCIES["network"], 0.5) or 0.0
 
 
 def _sample_disk_latencies(samplers: Sequence[_Sampler]) -> None:
-    """Read the members' metrics until each has enough fsync samples, at most INTERVALS_MAX times.
-    If no member is writing, stop after the first interval."""
+    """Read the members' metrics until each has enough samples of its log and its database, at most
+    INTERVALS_MAX times. If no member is writing, stop after the first interval."""
     for _ in range(INTERVALS_MAX):
         threading.Event().wait(INTERVAL_SECONDS)
         for sampler in samplers:
             sampler.read()
-        counts = [sampler.sample_count() for sampler in samplers if sampler.readings]
-        if not any(counts) or min(counts) >= SUSTAINED_INTERVALS:
+        is_writing = any(sampler.sample_count("fsync") for sampler in samplers)
+        needs_more = _lacking_samples(samplers, "fsync") or _lacking_samples(samplers, "commit")
+        if not (is_writing and needs_more):
             return
 
 
+def _lacking_samples(samplers: Sequence[_Sampler], latency: str) -> str:
+    """Return the names of the members with too few samples of a latency, separated by commas."""
+    return ", ".join(
+        sampler.member.label
+        for sampler in samplers
+        if sampler.readings and sampler.sample_count(latency) < SUSTAINED_INTERVALS
+    )
+
+
 def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Finding]:
-    """Report that the disks are fast enough, or that there were too few writes to tell."""
+    """Report that the disks are fast enough, or that there were too few samples to tell."""
     if any(row.is_stalled for row in health.rows):
         return  # a hung disk completes no sync, however many writes there are
-    counts = {
-        sampler.member.label: sampler.sample_count() for sampler in samplers if sampler.readings
-    }
-    if idle := [name for name, count in counts.items() if count < SUSTAINED_INTERVALS]:
-        summary = f"There were too few writes just now to judge the disks ({', '.join(idle)})."
+    if health.has_finding("slow-fsync") or health.has_finding("slow-commit"):
+        return
+    if names := _lacking_samples(samplers, "fsync"):
+        summary = f"There were too few writes just now to judge the disks ({names})."
         advice = "Run kvctl doctor again while clients are writing."
         yield Finding("latency-unknown", Severity.OK, "Disks", summary, advice)
-    elif counts and not (health.has_finding("slow-fsync") or health.has_finding("slow-commit")):
+    elif names := _lacking_samples(samplers, "commit"):
+        summary = f"The logs are fast enough, but too few database commits have ended ({names})."
+        advice = "Unless --backend-batch-interval explains that, check the disk and the processor."
+        yield Finding("latency-unknown", Severity.OK, "Disks", summary, advice)
+    elif any(sampler.readings for sampler in samplers):
         yield Finding("latency", Severity.OK, "Disks", "The disks are fast enough at the moment.")
 
 

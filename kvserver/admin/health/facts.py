@@ -114,6 +114,12 @@ class Member:
     failing_peers: frozenset[int] = frozenset()
     """The IDs of the members to which this Keydeck member can't open new connections."""
     full_disks: tuple[FullDisk, ...] = ()
+    commit_age_seconds: float = 0.0
+    """How long a database commit of this Keydeck member had been running when it was observed."""
+    peer_round_trip_seconds: float = 0.0
+    """An estimate of the round trips to other members, from a histogram; 0 if it is unknown."""
+    election_timeout_seconds: float | None = None
+    """The value of --election-timeout. Only Keydeck members report it."""
 
     @property
     def hex_id(self) -> str:

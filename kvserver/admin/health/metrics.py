@@ -36,6 +36,8 @@ ACTIVE_PEERS = "etcd_network_active_peers"
 FAILED_PROBES = "keydeck_peer_failed_probes"
 DISK_FREE = "keydeck_disk_free_bytes"
 DISK_NEEDED = "keydeck_disk_needed_bytes"
+COMMIT_AGE = "keydeck_backend_commit_age_seconds"
+ELECTION_TIMEOUT = "keydeck_election_timeout_seconds"
 REQUESTS = "grpc_server_handled_total"
 REQUEST_TIMES = {
     "etcd_server_request_duration_seconds": "type",

@@ -1,15 +1,18 @@
 """Detects that members have different data, even if no CORRUPT alarm has been raised.
 
 Members that have applied the same entries must have the same revision. `has_revision_gap` looks for
-a hint in the members' statuses, and `check_revisions` tests it with reads."""
+a hint in the members' statuses, and `check_revisions` tests it with reads. They must also have
+the same keys at each revision, which `check_key_counts` tests."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import pairwise, permutations
 
-from kvserver.admin.health.diagnosis import Finding, Health, Severity
+from kvserver.admin.health.diagnosis import DIFFERENT_DATA_ADVICE, Finding, Health, Severity
+from kvserver.admin.health.facts import Member
 from kvserver.client import CallFailed, Client
 
 
@@ -30,7 +33,7 @@ def check_revisions(client: Client, health: Health) -> Iterator[Finding]:
 
     With equal data, the revision of successive linearizable reads never decreases. Statuses can't
     be used instead, because a member that only lags also reports a lower revision."""
-    members = [row.member for row in health.rows if row.is_dependable and row.member.status]
+    members = _readable_members(health)
     reads = []
     for member in members + members[:1]:
         with suppress(CallFailed):  # the read fails on a learner, or without permission
@@ -42,7 +45,43 @@ def check_revisions(client: Client, health: Health) -> Iterator[Finding]:
                 Severity.DANGER,
                 "Data corrupt",
                 f"The members' data differs: {first} has revision {earlier}, {second} has {later}.",
-                "Replace the member that has the wrong data, or restore all members from the same "
-                "snapshot.",
+                DIFFERENT_DATA_ADVICE,
                 "kvctl endpoint hashkv --cluster",
             )
+
+
+def check_key_counts(client: Client, health: Health) -> Iterator[Finding]:
+    """Count each member's keys at one revision, and report different data if the numbers differ.
+
+    etcd reads its whole index for a count, so this is too expensive for polling. A member is left
+    out if its count fails, as it does on a learner, after a compaction, or without permission."""
+    revision = 0  # the first count chooses the revision
+    counts: list[tuple[Member, int]] = []
+    for member in _readable_members(health):
+        with suppress(CallFailed):
+            at_member = client.with_options(endpoint=member.reached_at)
+            response = at_member.range("", prefix=True, count_only=True, revision=revision)
+            revision = revision or response.header.revision
+            counts.append((member, response.count))
+    if len({count for _, count in counts}) < 2:
+        return
+    listed = ", ".join(f"{member.label} has {count}" for member, count in counts)
+    most, _ = max(counts, key=lambda pair: pair[1])
+    fewest, _ = min(counts, key=lambda pair: pair[1])
+    yield Finding(
+        "data-corrupt",
+        Severity.DANGER,
+        "Data corrupt",
+        f"The members have different numbers of keys at revision {revision}: {listed}.",
+        DIFFERENT_DATA_ADVICE,
+        f"diff <({_list_keys_command(most, revision)}) <({_list_keys_command(fewest, revision)})",
+    )
+
+
+def _list_keys_command(member: Member, revision: int) -> str:
+    endpoint = shlex.quote(member.reached_at)
+    return f"kvctl get '' --prefix --keys-only --rev={revision} --endpoints={endpoint}"
+
+
+def _readable_members(health: Health) -> list[Member]:
+    return [row.member for row in health.rows if row.is_dependable and row.member.status]

@@ -18,7 +18,7 @@ import click
 
 from kvserver import guides
 from kvserver.admin.health.diagnosis import Finding, Severity
-from kvserver.admin.health.revision_check import check_revisions
+from kvserver.admin.health.revision_check import check_key_counts, check_revisions
 from kvserver.admin.health.second_cluster import find_second_cluster, with_second_cluster
 from kvserver.client import CallFailed, ClientConfig
 from kvserver.client.waiting import in_thread
@@ -42,8 +42,8 @@ PREFIX_SHARE_MAX = 0.5
     arguments=" ",
     help="Look for problems in the cluster, and suggest fixes. It checks quorum, alarms, space, "
     "slow disks and networks, clocks, versions, certificates, compaction, unprotected ports, wrong "
-    "URLs, unfinished setup steps and prefixes with very many keys. The exit code is 1 if there is "
-    "a problem.",
+    "URLs, unfinished setup steps, members with different numbers of keys, and prefixes with very "
+    "many keys. The exit code is 1 if there is a problem.",
 )
 @click.option(
     "--backup",
@@ -68,7 +68,10 @@ def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> No
         findings += check_refresh(_unit_state(f"{REFRESH}.timer"), _unit_state(REFRESH))
     if health.has_quorum and health.leader:
         findings = [*check_revisions(connection.client, health), *findings]
-        findings += check_prefixes(connection)
+        if different_counts := list(check_key_counts(connection.client, health)):
+            findings = [*different_counts, *findings]
+        else:
+            findings += check_prefixes(connection)
     if backup:
         findings.append(check_backup(backup, cluster_id))
     findings.sort(key=lambda finding: -finding.severity)

@@ -319,7 +319,7 @@ def test_stalled_disk_is_critical_and_leaves_no_spare_member() -> None:
 def test_slowest_member_is_named_first() -> None:
     slightly = replace(responding(1), p99_seconds={"commit": 0.08})
     very = replace(responding(2), p99_seconds={"fsync": 0.06})
-    assert health_of([slightly, very]).findings[0].title == "m2 has a slow disk"
+    assert health_of([slightly, very]).findings[0].title == "m2 writes slowly"
 
 
 def test_full_database_is_one_finding_with_a_complete_command() -> None:

@@ -11,13 +11,14 @@ from pathlib import Path
 import pytest
 
 from kvserver.admin.health import metrics, observer
+from kvserver.admin.health.diagnosis import SLOW_SECONDS
 from kvserver.admin.health.doctor_checks import (
     AUTO_COMPACTION,
     COMPACTED,
     check_compaction,
     check_exposure,
     examine,
-    is_network_usually_slow,
+    usual_round_trip_seconds,
 )
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import LATENCIES, Metrics
@@ -166,4 +167,4 @@ def test_network_is_slow_only_if_most_of_many_probes_were(fast, total, is_slow) 
     name = LATENCIES["network"]
     lines = [f'{name}_bucket{{le="{bound}"}} {count}' for bound, count in buckets.items()]
     metrics = Metrics.parse("\n".join([*lines, f"{name}_count {total}"]))
-    assert is_network_usually_slow(metrics) is is_slow
+    assert (usual_round_trip_seconds(metrics) > SLOW_SECONDS["network"]) is is_slow

@@ -96,6 +96,21 @@ def test_overview_names_the_client_that_calls_wait_for(as_viewer, cluster, tmp_p
         clients.close()
 
 
+def test_overview_names_the_member_whose_commit_hangs(as_viewer, cluster, tmp_path) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members:
+        server = members[0].process
+        server.flags = [*server.flags, "--election-timeout=1500"]
+        server.environment = {"GOFAIL_FAILPOINTS": 'beforeCommit=sleep("1h")'}
+        members.start()
+        cluster.endpoints = server.client_url
+        cluster.save()
+        wait_until(lambda: Reader(cluster).health().has_finding("slow-commit"), 60, "a warning")
+        page = as_viewer.get(reverse("overview", args=["one"]))
+        assert f"Committing to the database takes {server.name}" in text_of(page, "#verdict")
+        assert Reader(cluster).health().rows[0].member.election_timeout_seconds == 1.5
+        clients.close()
+
+
 def test_overview_names_the_member_with_a_slow_disk(as_viewer, cluster, tmp_path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members:
         server = members[0].process
@@ -108,8 +123,8 @@ def test_overview_names_the_member_with_a_slow_disk(as_viewer, cluster, tmp_path
                 client.put("key", "value")
                 health = Reader(cluster).health()
         page = as_viewer.get(reverse("overview", args=["one"]))
-        assert f"{server.name} has a slow disk" in text_of(page, "#verdict")
-        assert text_of(page, "[data-label=State]") == "Slow disk"
+        assert f"{server.name} writes slowly" in text_of(page, "#verdict")
+        assert text_of(page, "[data-label=State]") == "Slow writes"
         assert "slow-fsync" in states(as_viewer.get(select(page, "#verdict .btn")[0]["href"]))
         assert cluster_problems(health) == []
         clients.close()
