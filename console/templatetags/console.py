@@ -24,7 +24,7 @@ from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
 from console.domain.values import masking
-from console.domain.values.decoders import Decoded, visible
+from console.domain.values.decoders import Decoded, arrows_in_order, visible
 from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import Summary, summary_of
@@ -131,7 +131,7 @@ def difference_html(difference: Difference, characters_max: int) -> SafeString:
     if difference.is_hidden:
         change = format_html('<span class="remark">{}</span>', HIDDEN_CHANGE)
     elif old and new:
-        change = format_html("<del>{}</del> → <ins>{}</ins>", old, new)
+        change = format_html('<bdi dir="ltr"><del>{}</del> → <ins>{}</ins></bdi>', old, new)
     elif new:
         change = format_html('<ins class="alone">{}</ins>', new)
     else:
@@ -140,6 +140,9 @@ def difference_html(difference: Difference, characters_max: int) -> SafeString:
     lead = visible(difference.lead)
     trail = visible(difference.trail)
     return format_html("{}{}{}{}", path, lead, change, trail)
+
+
+register.filter(arrows_in_order)
 
 
 @register.filter

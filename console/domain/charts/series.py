@@ -113,7 +113,8 @@ def by_member(
     samples: Iterable[SlotSample], span: TimeSpan, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
     """Return one chart line per member, sorted by name. `pick` selects a sample's value. A member
-    without any value gets no line if it has been removed."""
+    without any value gets no line if it has been removed. Nor does an endpoint whose member is
+    unknown, because it has never responded."""
     values: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
     last_sampled: dict[str, int] = {}
@@ -126,7 +127,7 @@ def by_member(
     return [
         Line(names[member], tuple((slot, values[member].get(slot)) for slot in span.slots))
         for member in sorted(names, key=lambda member: (names[member], member))
-        if values[member] or last_sampled[member] == max(last_sampled.values())
+        if values[member] or (member and last_sampled[member] == max(last_sampled.values()))
     ]
 
 

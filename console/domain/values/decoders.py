@@ -122,6 +122,13 @@ def visible(text: str) -> str:
     return "\r\n".join(part.translate(_escape_table) for part in text.split("\r\n"))
 
 
+def arrows_in_order(text: str) -> str:
+    """Make `old → new` read from left to right. Between Arabic or Hebrew words, a browser would
+    swap the two sides without turning the arrow."""
+    is_right_to_left = any(unicodedata.bidirectional(each) in ("R", "AL") for each in text)
+    return text.replace("→", "\N{LEFT-TO-RIGHT MARK}→") if is_right_to_left else text
+
+
 HIDDEN = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 """The Unicode categories to escape: control, format, surrogate, line and paragraph separator."""
 

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from django.db.models import Q
 
 from console.domain.charts.series import SlotSample, TimeSpan, runs
+from console.domain.values.decoders import arrows_in_order
 from console.models import Alert, AuditRow, Cluster, LeaderChange
 
 EVENTS_MAX = 60
@@ -90,7 +91,7 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
         second = int(row.at.timestamp())
         events.append(Event(second, second, "info", _action_label(row), row.account_name))
     for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
-        name = f"Leader {change.before} → {change.after}"
+        name = arrows_in_order(f"Leader {change.before} → {change.after}")
         if change.before == change.after:
             name = f"Leader {change.after} re-elected"
         events.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
@@ -98,12 +99,14 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
 
 
 def _alert_label(alert: Alert) -> str:
-    """Return the title, followed by the alert's members unless it already names one of them."""
-    members = alert.first_members
-    is_named = any(re.search(rf"(?<!\w){re.escape(name)}(?!\w)", alert.title) for name in members)
+    """Return the title, followed by the alert's members unless it already names one of them. Until
+    a member has responded, it is known only by its URL, which is too long for a label."""
+    title = re.sub(r"\w+://", "", alert.title)
+    members = [name for name in alert.first_members if "://" not in name]
+    is_named = any(re.search(rf"(?<!\w){re.escape(name)}(?!\w)", title) for name in members)
     if is_named or not members:
-        return alert.title
-    return f"{alert.title}: {', '.join(members)}"
+        return title
+    return f"{title}: {', '.join(members)}"
 
 
 def _action_label(row: AuditRow) -> str:
@@ -115,7 +118,7 @@ def _action_label(row: AuditRow) -> str:
         words = [row.target.rpartition("://")[2]]  # the address of a new member without a name
     elif verb in ("promote", "remove"):
         words = words[:-1]  # the member's name is followed by its ID
-    return " ".join([verb.capitalize(), *words])
+    return arrows_in_order(" ".join([verb.capitalize(), *words]))
 
 
 def _time(second: int) -> datetime:

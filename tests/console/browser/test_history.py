@@ -106,3 +106,15 @@ def test_watch_shows_times_in_the_browsers_zone_or_in_utc(
         tab.page.locator("summary.who").click()
         tab.page.get_by_role("button", name="Show times in UTC").click()
         expect(when).to_have_attribute("title", re.compile(" UTC,"))
+
+
+@pytest.mark.parametrize("value", ['{"الحد": %d}', "מחיר %d שקל", '{"a": "مرحبا%d"}'])
+def test_old_value_is_left_of_the_new_one_in_right_to_left_text(
+    tab: Visit, served_store, value: str
+) -> None:
+    for number in (250, 900):
+        served_store.put(b"/bidi/key", (value % number).encode())
+    tab.open("/c/local/history?prefix=/bidi/")
+    old, new = (tab.page.locator(f"main {tag}:not(.alone)").first for tag in ("del", "ins"))
+    expect(old).to_contain_text("250")
+    assert old.bounding_box()["x"] < new.bounding_box()["x"]

@@ -188,6 +188,8 @@ def test_event_label_has_no_url_and_names_its_member_once(
         ("m1: errors", ["m1"], "m1: errors"),
         ("Certificate rejected", ["a", "b"], "Certificate rejected: a, b"),
         ("No quorum", [], "No quorum"),
+        ("Certificate rejected", ["https://a:2379", "https://b:2379"], "Certificate rejected"),
+        ("No response from http://a:2379", ["http://a:2379"], "No response from a:2379"),
     ],
 )
 def test_alert_label_names_its_members_once(

@@ -61,6 +61,11 @@ def test_removed_member_without_a_value_has_no_line() -> None:
     ]
 
 
+def test_endpoint_that_has_never_responded_has_no_line() -> None:
+    rows = [sample(0, "", is_up=False)]
+    assert by_member(rows, SPAN, lambda row: row.fsync_ms) == []
+
+
 def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> None:
     line = Line("r", ((0, 10.0), (10, 20.0), (20, None), (30, 60.0), (40, 5.0), (50, 5.0)))
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from console.domain.values.decoders import (
     SHOWN_BYTES_MAX,
+    arrows_in_order,
     decode_hex,
     decode_json,
     decode_text,
@@ -108,3 +109,8 @@ def test_values_cannot_inject_markup() -> None:
     assert decode_text("a\u202eb\x1b[0m\tc".encode()).text == "a\\u202eb\\u001b[0m\tc"
     assert "\u202e" not in decode_json('["\u202e"]'.encode()).text
     assert "\\ud800" in decode_json(b'["\\ud800"]').text
+
+
+def test_arrow_gets_a_direction_only_in_right_to_left_text() -> None:
+    assert arrows_in_order("é → b") == "é → b"
+    assert arrows_in_order("دانا → דנה") == "دانا \N{LEFT-TO-RIGHT MARK}→ דנה"
