@@ -59,6 +59,10 @@ class EtcdRole:
     def is_root(self) -> bool:
         return self.name == ROOT
 
+    def permissions_on(self, key: bytes, range_end: bytes) -> list[Permission]:
+        """Return the permissions with exactly these bounds. etcd can store more than one."""
+        return [held for held in self.permissions if (held.key, held.range_end) == (key, range_end)]
+
     def has_exactly(self, wanted: Permission) -> bool:
         """Whether granting `wanted` would change nothing."""
         return {held for held in self.permissions if held.span == wanted.span} == {wanted}

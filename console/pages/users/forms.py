@@ -149,6 +149,18 @@ class PasswordForm(Form):
             self.add_error("again", "The passwords don't match.")
 
 
+class DigestForm(Form):
+    """The hash of the preview that the user confirmed, to detect that the preview is outdated."""
+
+    digest = forms.CharField()
+
+    @classmethod
+    def confirms(cls, request: ConsoleRequest, digest: str) -> bool:
+        """Whether the request is a POST that confirms the preview with this hash."""
+        form = cls.posted(request)
+        return form.is_valid() and form.cleaned_data["digest"] == digest
+
+
 class RangeForm(Form):
     """A range of keys. After validation, `bounds` holds etcd's pair (key, range_end)."""
 

@@ -20,6 +20,7 @@ from console.domain.users.spans import SHAPES
 from console.pages.users import by_name, steps
 from console.pages.users.by_name import ROLE
 from console.pages.users.forms import (
+    DigestForm,
     NameField,
     RangeForm,
     bounds_text,
@@ -141,7 +142,8 @@ def delete_role(request: WriteRequest) -> HttpResponse:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def grant_permission(request: WriteRequest) -> HttpResponse:
-    """Preview a permission on GET, and grant it on POST."""
+    """Preview a permission on GET, and grant it on POST. If the role's permissions on that range
+    have changed in between, show the preview again."""
     name = name_of(request)
     etcd_role = auth.role(request.reader, name)
     form = PermissionForm.previewed(request)
@@ -149,12 +151,17 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
         "etcd_role": etcd_role,
         "form": form,
     }
-    if form.is_valid():
-        permission = Permission(form.cleaned_data["kind"], *form.bounds)
-        if request.method == "POST":
-            return _grant(request, etcd_role, permission)
-        context |= _grant_preview_context(request, etcd_role, permission)
-    return render(request, "users/grant.html", context, status=form.status)
+    if not form.is_valid():
+        return render(request, "users/grant.html", context, status=form.status)
+    permission = Permission(form.cleaned_data["kind"], *form.bounds)
+    plan = steps.set_permission(request, etcd_role, permission)
+    digest = steps.digest(plan, etcd_role.permissions_on(*form.bounds))
+    if DigestForm.confirms(request, digest):
+        return _grant(request, etcd_role, permission)
+    is_stale = request.method == "POST"
+    context |= _grant_preview_context(request, etcd_role, permission)
+    context |= {"digest": digest, "is_stale": is_stale}
+    return render(request, "users/grant.html", context, status=409 if is_stale else 200)
 
 
 def _grant(request: WriteRequest, role: EtcdRole, permission: Permission) -> HttpResponse:
@@ -167,10 +174,7 @@ def _grant(request: WriteRequest, role: EtcdRole, permission: Permission) -> Htt
 def _grant_preview_context(
     request: ConsoleRequest, role: EtcdRole, permission: Permission
 ) -> dict[str, object]:
-    key_and_end = (permission.key, permission.range_end)
-    on_same_range = [
-        granted for granted in role.permissions if (granted.key, granted.range_end) == key_and_end
-    ]
+    on_same_range = role.permissions_on(permission.key, permission.range_end)
     plan = steps.set_permission(request, role, permission)
     return {
         "permission": permission,
@@ -187,25 +191,24 @@ def _grant_preview_context(
 @with_error_pages
 def revoke_permission(request: WriteRequest) -> HttpResponse:
     """Revoke the permission with exactly the bounds `key` and `range_end`, after a confirmation.
+    If that permission has changed in between, ask again.
 
     Raises `InvalidInput` if the role has no such permission."""
     name = name_of(request)
     key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
     etcd_role = auth.role(request.reader, name)
-    matching = [
-        granted
-        for granted in etcd_role.permissions
-        if (granted.key, granted.range_end) == key_and_end
-    ]
+    matching = etcd_role.permissions_on(*key_and_end)
     if not matching:
         raise InvalidInput("the role has no permission on this range")
     permission = matching[0]
     step = steps.revoke_permission(request, name, permission)
-    if request.method == "POST":
+    digest = steps.digest([step], matching)
+    if DigestForm.confirms(request, digest):
         step.apply(request)
         done = f"Revoked {permission.kind_words} on {bounds_text(permission)}."
         messages.success(request, done)
         return redirect(ROLE.page(request, name))
+    is_stale = request.method == "POST"
     context = users_context(
         request, "roles", "Revoke permission", show(name.encode()), "Revoke"
     ) | {
@@ -214,6 +217,8 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "count": count_keys(request.reader, permission.span),
         **_all_holders_context(request, name),
         "is_dialog": is_dialog(request),
+        "digest": digest,
+        "is_stale": is_stale,
     }
     template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"
-    return render(request, template, context)
+    return render(request, template, context, status=409 if is_stale else 200)

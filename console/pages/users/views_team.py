@@ -26,6 +26,7 @@ from console.domain.users.spans import bounds
 from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
 from console.pages.users.forms import (
+    DigestForm,
     NameField,
     directory_of,
     users_context,
@@ -121,18 +122,11 @@ class TeamForm(Form):
         return Team(values["name"], permission, users, values["people"])
 
 
-class DigestForm(Form):
-    """The hash of the preview that the user confirmed, to detect that the preview is outdated."""
-
-    digest = forms.CharField()
-
-
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def team_access(request: WriteRequest) -> HttpResponse:
     """Show the form and, once it is filled in, the preview. POST applies the previewed steps."""
     form = TeamForm.previewed(request)
-    confirmation = DigestForm.posted(request)
     context = users_context(request, "roles", "Give a team access") | {
         "form": form,
         "has_single_sign_on": bool(settings.OIDC_ISSUER),
@@ -141,9 +135,9 @@ def team_access(request: WriteRequest) -> HttpResponse:
     }
     if form.is_valid():
         context |= _preview(request, form.team())
-        if confirmation.is_valid() and confirmation.cleaned_data["digest"] == context["digest"]:
+        if DigestForm.confirms(request, context["digest"]):
             return _apply(request, context | {"query": urlencode(form.confirmed_values())})
-        if confirmation.is_bound:
+        if request.method == "POST":
             return render(request, "users/team.html", context | {"is_stale": True}, status=409)
     return render(request, "users/team.html", context, status=form.status)
 

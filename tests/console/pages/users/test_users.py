@@ -57,6 +57,13 @@ def role_links(page: Page, *, is_held: bool) -> set[tuple[str, str]]:
     return {(query["user"], query["role"]) for query in queries}
 
 
+def confirm(browser: Browser, preview: Page) -> Page:
+    """Submit the confirmation that `preview` shows."""
+    [form] = select(preview, "form.confirm")
+    fields = {field["name"]: field.get("value", "") for field in form.select("input")}
+    return browser.post(form["action"], fields)
+
+
 def test_role_is_created_tested_and_used_for_a_login(
     admin: Browser, auth_admin: AuthAdmin, member: ServerProcess, cluster: Cluster
 ) -> None:
@@ -68,8 +75,7 @@ def test_role_is_created_tested_and_used_for_a_login(
     )
     assert "under /app/" in plain(shown.text)
     assert auth.role(Reader(cluster), "app").permissions == ()  # the preview grants nothing
-    form = {"kind": "readwrite", "shape": "prefix", "key": "/app/"}
-    assert admin.post(url("grant_permission", name="app"), form).status_code == 302
+    assert confirm(admin, shown).status_code == 302
     assert last_row().command.endswith("role grant-permission --prefix app readwrite /app/")
     form = {"name": "amy", "signs_in": "password", "password": "s3cret!", "again": "s3cret!"}
     assert admin.post(url("new_user"), form).status_code == 302
@@ -306,9 +312,10 @@ def test_permission_for_every_kind_of_range_is_described_granted_and_revoked(
     assert description in plain(page.text)
     [revoke] = set(re.findall(r'href="([^"]*/role/revoke[^"]*)"', page.text))
     revoke = html.unescape(revoke)
-    assert description in plain(admin.get(revoke).text)
+    preview = admin.get(revoke)
+    assert description in plain(preview.text)
     assert auth.role(Reader(cluster), "r").permissions == (granted,)
-    assert admin.post(revoke).status_code == 302
+    assert confirm(admin, preview).status_code == 302
     assert auth.role(Reader(cluster), "r").permissions == ()
     assert {row.action for row in AuditRow.objects.all()} == {
         "grant permission",
@@ -355,6 +362,35 @@ def test_reduced_permission_is_replaced_if_another_has_its_key(admin, auth_admin
     admin.post(url(view, name="r"), {field["name"]: field.get("value", "") for field in fields})
     held = auth.role(Reader(Cluster.objects.get()), "r").permissions
     assert held == (Permission("read", b"/a/", b""), Permission("read", b"/a/", b"/a0"))
+
+
+@pytest.mark.parametrize(
+    ("view", "query", "kinds_left"),
+    [
+        ("grant_permission", {"kind": "read", "shape": "prefix"}, ["read"]),
+        ("revoke_permission", {"range_end": "/a0"}, []),
+    ],
+)
+def test_preview_is_shown_again_if_a_colleague_has_changed_the_same_range(
+    admin, auth_admin, cluster, view: str, query: dict[str, str], kinds_left: list[str]
+) -> None:
+    def grant_as_colleague(kind: str, key: str) -> None:
+        address = url("grant_permission", name="r", kind=kind, shape="prefix", key=key)
+        assert confirm(admin, admin.get(address)).status_code == 302
+
+    def kinds() -> list[str]:
+        return [
+            held.kind for held in auth.role(Reader(cluster), "r").permissions_on(b"/a/", b"/a0")
+        ]
+
+    auth_admin.role("r", (1, b"/a/", b"/a0"))
+    preview = admin.get(url(view, name="r", key="/a/", **query))
+    grant_as_colleague("readwrite", "/a/")
+    again = confirm(admin, preview)
+    assert (again.status_code, kinds()) == (409, ["readwrite"])
+    assert "stale" in states(again) and "read and write" in text_of(again, "form.confirm")
+    grant_as_colleague("read", "/other/")
+    assert (confirm(admin, again).status_code, kinds()) == (302, kinds_left)
 
 
 def test_pages_that_remove_access_warn_about_open_watches(admin, auth_admin, kind) -> None:
