@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -12,7 +13,7 @@ import click
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import auth_pb2
-from kvserver.tools.cli.arguments import Switch, bad_arguments, expect_count
+from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, ask_password
@@ -291,10 +292,36 @@ def grant_permission(
     if kind.upper() not in PERMISSION_TYPES:
         bad_arguments(f"invalid permission type: {kind}")
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    _change_and_print(
-        settings,
-        lambda client: client.grant_permission(name, kind, key, end),
-        f"Role {name} updated",
+
+    def grant(client: Client) -> Any:
+        response = client.grant_permission(name, kind, key, end)
+        if _allows_more(client.get_role(name).perm, kind, key, end):
+            switches = {"--prefix": prefix, "--from-key": from_key}
+            options = [option for option, is_set in switches.items() if is_set]
+            raise CommandFailed(_older_permission_message(name, kind, keys, options))
+        return response
+
+    _change_and_print(settings, grant, f"Role {name} updated")
+
+
+def _allows_more(held: Sequence[auth_pb2.Permission], kind: str, key: bytes, end: bytes) -> bool:
+    """Whether a permission on exactly this range allows something that `kind` doesn't. A grant
+    replaces only the role's first permission with the same key (spec/auth.md §4)."""
+    granted = auth_pb2.Permission.Type.Value(kind.upper())
+    return granted != auth_pb2.Permission.READWRITE and any(
+        (each.key, each.range_end) == (key, end) and each.permType != granted for each in held
+    )
+
+
+def _older_permission_message(name: str, kind: str, keys: list[str], options: list[str]) -> str:
+    if any(argument.startswith("-") for argument in (name, *keys)):
+        options = [*options, "--"]
+    revoke = shlex.join(["kvctl", "role", "revoke-permission", *options, name, *keys])
+    grant = shlex.join(["kvctl", "role", "grant-permission", *options, name, kind, *keys])
+    return (
+        f"role {name} can still do more than {kind.lower()} on this range, because the grant "
+        "didn't replace its older permission. To correct that, run these commands with the same "
+        f"endpoints and user:\n  {revoke}\n  {grant}"
     )
 
 

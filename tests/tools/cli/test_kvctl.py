@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import stat
@@ -554,3 +555,20 @@ def test_completion_offers_files(words: str) -> None:
     environment = os.environ | shell | {"_KVCTL_COMPLETE": "bash_complete"}
     command = [sys.executable, "-m", "kvserver.tools.kvctl"]
     assert subprocess.check_output(command, env=environment) == b"file,x\n"
+
+
+@pytest.mark.parametrize("key", ["/app", "-a b"])
+def test_grant_that_leaves_a_wider_permission_fails_and_prints_the_correction(
+    kvctl, done, key: str
+) -> None:
+    role = "narrowed"
+    done("role", "add", role)
+    done("role", "grant-permission", "--", role, "read", key)
+    done("role", "grant-permission", "--prefix", "--", role, "readwrite", key)
+    result = kvctl("role", "grant-permission", "--prefix", "--", role, "read", key)
+    assert (result.code, result.out) == (1, "")
+    assert not done("role", "get", role).endswith("KV Write:\n")
+    for command in result.err.splitlines()[-2:]:
+        done(*shlex.split(command)[1:])
+    assert done("role", "get", role).endswith("KV Write:\n")
+    done("role", "delete", role)
