@@ -8,6 +8,10 @@
   const RETRY_MS = 2000;
   const RETRY_FULL_MS = 10_000;
   const ANNOUNCE_MS = 10_000;
+  // The console sends a message at least every 10 s. The silence is counted in ticks, because a
+  // clock would also count the time for which the browser has suspended the page.
+  const TICK_MS = 5000;
+  const SILENT_TICKS_MAX = 6;
   // Close codes after which the htmx extension reconnects automatically.
   const RETRIED = [1006, 1011, 1012, 1013];
   const STOPPED = {
@@ -21,6 +25,8 @@
   };
   let isFull = false;
   let socket = null;
+  let connection = null; // the WebSocket itself
+  let silentTicks = 0;
 
   htmx.config.wsReconnectDelay = (attempts) =>
     Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
@@ -41,9 +47,22 @@
     first.querySelector(".live-text").textContent = label;
   }
 
+  function reportFailure(failure) {
+    htmx.trigger("[data-watch]", "live:result", { failure });
+  }
+
+  setInterval(() => {
+    if (connection?.readyState !== WebSocket.OPEN || ++silentTicks <= SILENT_TICKS_MAX) return;
+    showStatus("poll", "no response");
+    reportFailure("The console doesn't respond.");
+    connection.close(); // the page reconnects as after any other close
+  }, TICK_MS);
+
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
+    connection = event.detail.event.target;
+    silentTicks = 0;
     if (!isFull) showStatus("poll", "connecting");
     all("[data-without-script]").forEach((element) => {
       element.hidden = true;
@@ -55,6 +74,7 @@
     const code = event.detail.event.code;
     if (STOPPED[code]) {
       showStatus("off", STOPPED[code]);
+      reportFailure("");
       return;
     }
     isFull = code in FULL;
@@ -70,6 +90,8 @@
   document.addEventListener("htmx:wsAfterMessage", (event) => {
     if (!isWatchEvent(event)) return;
     isFull = false;
+    silentTicks = 0;
+    reportFailure("");
     while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');
   });

@@ -4,7 +4,7 @@
    in each key range. No events are therefore lost after a reconnect.
 2. The console opens a `Feed`, which watches the ranges from that position and buffers the events.
 3. The console sends the buffered events as HTML, and waits for the browser's acknowledgement before
-   it sends more.
+   it sends more. Without events, it sends heartbeats, so that the browser can detect silence.
 
 If the browser is too slow, the oldest events are dropped, and a notice above the list says so."""
 
@@ -41,6 +41,9 @@ from console.web.live import CLOSE_SIGN_IN, LiveConsumer, account_of
 
 TICK_SECONDS = 0.1
 HELLO_SECONDS = 10.0
+HEARTBEAT_SECONDS = 10.0
+"""The longest time without a message. After a longer silence, watch.js drops the connection."""
+HEARTBEAT = "<!-- heartbeat -->"
 SECONDS_PER_EVENT = 0.003
 """The extra pause for each event sent, so that a busy watch can't use all of the console's CPU."""
 MESSAGE_BYTES_MAX = 128 * 1024
@@ -186,6 +189,7 @@ class WatchConsumer(LiveConsumer):
         self, request: HttpRequest, feed: Feed, scope: Scope, position: Position
     ) -> None:
         sent: dict[str, str] = {}
+        sent_at = time.monotonic()
         rate = _EventRate()
         connection = self.cluster.changed_at, self.cluster.credentials
         while True:
@@ -213,10 +217,11 @@ class WatchConsumer(LiveConsumer):
             export = export_url(self.cluster, scope, position.since, position.last)
             current = {"chips": chips_html(feed), "counts": counts_html(counts, position, export)}
             fragments += [html for name, html in current.items() if sent.get(name) != html]
-            if fragments:
+            if fragments or time.monotonic() - sent_at > HEARTBEAT_SECONDS:
                 sent = current
+                sent_at = time.monotonic()
                 self._may_send.clear()
-                await self.send("\n".join(fragments))
+                await self.send("\n".join(fragments) or HEARTBEAT)
                 await self._may_send.wait()
             await asyncio.sleep(pause_seconds)
 

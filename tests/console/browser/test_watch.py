@@ -246,6 +246,27 @@ def test_reconnected_socket_shows_missed_events(tab: Visit, served_store) -> Non
     expect(page.locator(CHIP)).to_have_text("live")
 
 
+def test_silent_socket_is_reported_and_replaced(tab: Visit, served_store) -> None:
+    servers: list[WebSocketRoute] = []
+    page = tab.page
+    page.route_web_socket(re.compile("/watch"), lambda ws: servers.append(ws.connect_to_server()))
+    page.clock.install()
+    tab.open("/c/local/watch?prefix=/silent/")
+    served_store.put(b"/silent/1", b"v")
+    expect(page.locator(ROWS)).to_have_count(1)
+    page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 600)  # like a suspended tab
+    expect(page.locator(CHIP)).to_have_text("live")
+    servers[0].on_message(lambda message: None)
+    served_store.put(b"/silent/2", b"v")
+    page.clock.run_for(35_000)
+    expect(page.locator("#stalled")).to_contain_text("Not updating since")
+    expect(page.locator(CHIP)).not_to_have_text("live")
+    page.clock.resume()
+    expect(page.locator(CHIP)).to_have_text("live")
+    expect(page.locator(ROWS)).to_have_count(2)
+    expect(page.locator("#stalled")).to_be_empty()
+
+
 def test_watch_page_shows_the_newest_events_without_scripts(
     chromium: Browser,
     served: ServeProcess,

@@ -262,6 +262,15 @@ async def test_watch_resumes_at_its_position_after_a_reconnect(server, store, pr
     await again.close()
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_quiet_watch_gets_heartbeats(server, store, prefix, monkeypatch, is_paused) -> None:
+    monkeypatch.setattr(consumer, "HEARTBEAT_SECONDS", 0.01)
+    session, start = await viewer(server), await start_of(store)
+    watch = await WatchClient(session, prefix).open(start, pause=is_paused)
+    await watch.until(lambda w: w.text.count(consumer.HEARTBEAT) == 2)
+    await watch.close()
+
+
 async def test_watch_that_reconnects_to_a_restored_cluster_stops(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     had = pack(Position((Cursor(prefix_range(prefix), start + 10**6),), start))
