@@ -4,6 +4,8 @@ Importing this module writes nothing and starts nothing. The keys for sessions a
 files, never in the database; `serving/data_directory.py` creates these files.
 """
 
+import asyncio
+import logging
 from pathlib import Path
 
 from console.config import (
@@ -176,10 +178,21 @@ TIME_ZONE = "UTC"
 USE_TZ = True
 USE_I18N = False
 
+
+def _is_not_a_dropped_request(record: logging.LogRecord) -> bool:
+    """Python 3.14 logs a cancellation in `asyncio.shield` as an error. That happens whenever a
+    browser drops a request, because asgiref shields each synchronous call."""
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
+
+
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
     "formatters": {"line": {"format": "{asctime} {levelname} {name}: {message}", "style": "{"}},
     "handlers": {"stderr": {"class": "logging.StreamHandler", "formatter": "line"}},
+    "filters": {
+        "dropped": {"()": "django.utils.log.CallbackFilter", "callback": _is_not_a_dropped_request}
+    },
+    "loggers": {"asyncio": {"filters": ["dropped"]}},
     "root": {"handlers": ["stderr"], "level": log_level("KEYDECK_LOG_LEVEL")},
 }

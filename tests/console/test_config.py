@@ -1,5 +1,7 @@
 """The console's settings from the environment."""
 
+import asyncio
+import logging
 from pathlib import Path
 
 import pytest
@@ -23,3 +25,10 @@ def test_postgresql_url_selects_the_postgresql_backend() -> None:
 def test_mysql_url_is_rejected_with_the_supported_schemes() -> None:
     with pytest.raises(ValueError, match="'mysql' is not supported; use sqlite or postgresql"):
         database_from_url("mysql://db/keydeck", Path())
+
+
+def test_log_omits_cancelled_requests_but_not_other_errors_of_asyncio(caplog) -> None:
+    for error in (asyncio.CancelledError(), ValueError()):
+        message = f"{type(error).__name__} exception in shielded future"
+        logging.getLogger("asyncio").error(message, exc_info=error)
+    assert caplog.messages == ["ValueError exception in shielded future"]
