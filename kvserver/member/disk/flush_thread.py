@@ -103,3 +103,8 @@ class FlushThread:
     async def close(self) -> None:
         """Let the submitted jobs finish, deliver their callbacks, and end the thread."""
         await asyncio.to_thread(self._worker.stop, None)
+        # Wait behind the callbacks that are queued on the loop. Since Python 3.15, the line above
+        # doesn't yield if the thread has already ended.
+        delivered = asyncio.Event()
+        asyncio.get_running_loop().call_soon(delivered.set)
+        await delivered.wait()
