@@ -24,7 +24,7 @@ FROM dependencies AS build
 # The sources, or the wheel that `make dist` has compiled.
 ARG PACKAGE=.
 COPY . /source
-RUN /tools/bin/uv pip install --quiet --no-deps --prefix /program "$PACKAGE"
+RUN /tools/bin/uv pip install --quiet --build-constraints constraints.txt --no-deps --prefix /program "$PACKAGE"
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Keydeck" \

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import re
+import subprocess
 import sys
 import zipfile
 from pathlib import Path
@@ -9,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.console.support.serving import ServeProcess
+from tests.machine.production_guide import TEXT
 from tests.support.programs.checkout import copy_checkout, run
 from tests.support.programs.tools import system_program
 
@@ -98,3 +102,25 @@ def test_pip_falls_back_to_the_sources_if_compiling_fails(checkout: Path, fault:
 def test_pip_fails_if_compiling_is_required_and_fails(checkout: Path, fault: str) -> None:
     with pytest.raises(AssertionError, match=r"absent-compiler|Incompatible types"):
         build_wheel_despite(fault, checkout, mode="1")
+
+
+@pytest.mark.parametrize("pip", ["Debian's", "newest"])
+def test_production_build_uses_the_pinned_mypy_and_fails_if_it_cannot_compile(
+    checkout: Path, tmp_path: Path, pip: str
+) -> None:
+    programs = tmp_path / "tools/bin"
+    run("/usr/bin/python3", "-m", "venv", programs.parent, directory=tmp_path)
+    if pip == "newest":
+        run(programs / "pip", "install", "--upgrade", "pip", directory=tmp_path)
+    (checkout / "kvserver/membership/ids.py").write_text('rejected: int = ""\n')
+    [command] = [line for line in TEXT.splitlines() if " pip wheel " in line]
+    result = subprocess.run(
+        ["bash", "-c", f"{command} --verbose 2>&1"],
+        cwd=checkout,
+        env=os.environ | {"PATH": f"{programs}:{os.environ['PATH']}", "KEYDECK_COMPILED": ""},
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    [pinned] = re.findall(r"(?m)^mypy==(\S+)", (checkout / "constraints.txt").read_text())
+    assert re.findall(r"Successfully installed .*\bmypy-(\d\S*)", result.stdout) == [pinned]
+    assert result.returncode != 0 and "Incompatible types" in result.stdout
