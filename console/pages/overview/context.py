@@ -11,7 +11,7 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll
 from console.monitoring.summary import verdict_of
-from kvserver.admin.health.diagnosis import Finding, MemberHealth, State
+from kvserver.admin.health.diagnosis import SLOW_WRITE_FINDINGS, Finding, MemberHealth, State
 from kvserver.admin.health.facts import Server
 
 INCIDENTS_SHOWN = 5
@@ -35,11 +35,11 @@ class MemberRow:
 
     @property
     def slow_part(self) -> str:
-        """What is slow at the member: "writes", "round trips", or "" if neither is."""
+        """What is slow at the member: "writes", "peer links", or "" if neither is."""
         problem_ids = {finding.id for finding in self.problems}
-        if problem_ids & {"slow-fsync", "slow-commit"}:
+        if problem_ids & SLOW_WRITE_FINDINGS:
             return "writes"
-        return "round trips" if "slow-network" in problem_ids else ""
+        return "peer links" if "slow-network" in problem_ids else ""
 
     @property
     def fsync_seconds(self) -> float | None:

@@ -46,8 +46,10 @@ SLOW_SECONDS = {"fsync": 0.032, "commit": 0.064, "network": 0.1024}
 Prometheus rules use the same limits. The numbers are bounds of histogram buckets, because between
 two bounds, a percentile is only an estimate. The limit for the network grows with the members'
 election timeout."""
+HANGING_COMMIT_SECONDS = 10.0
 ROUND_TRIPS_PER_ELECTION_TIMEOUT = 10
 HEARTBEATS_PER_ELECTION_TIMEOUT = 10
+SLOW_WRITE_FINDINGS = frozenset({"slow-fsync", "slow-commit", "commit-hangs"})
 DISK_ACTIONS = {"fsync": "Writing the log to disk", "commit": "Committing to the database"}
 DISK_ADVICE = "Check whether its disk is slow or shared, or whether it lacks processor time."
 """A member's timings of its disk include the time for which it waits for a processor."""
@@ -55,7 +57,8 @@ ALARM_TEXT = re.compile(r"(?:memberID:\s*(?P<member_id>\d+)\s+)?alarm:\s*(?P<kin
 """Matches an alarm's text. etcd omits the member ID if it doesn't know which member differs."""
 DIFFERENT_DATA_ADVICE = (
     "Look at what differs before you trust the majority, because a single member can be the intact "
-    "one. Replace the members that have the wrong data, or restore a backup."
+    "one. If the majority has the right data, replace the others. Otherwise, restore the cluster "
+    "from a snapshot of the intact member."
 )
 COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
 
@@ -284,6 +287,7 @@ def diagnose(observation: Observation) -> Health:
         *_check_history(observation),
         *_check_raft(observation, rows, leader),
         *_check_memory(members),
+        *_check_hanging_commits(members, leader),
         *_check_disk_latencies(members),
         *_check_round_trips(members),
         *_check_clocks(members),
@@ -908,6 +912,31 @@ def _check_memory(members: Sequence[Member]) -> Iterator[Finding]:
             )
 
 
+def _check_hanging_commits(members: Sequence[Member], leader: Member | None) -> Iterator[Finding]:
+    for member in members:
+        if member.commit_age_seconds > HANGING_COMMIT_SECONDS:
+            advice = DISK_ADVICE
+            if member is leader and len(members) > 1:
+                advice += (
+                    " It is the leader, so all writes stop unless the commit ends soon. "
+                    "`kvctl move-leader` lets another member take over."
+                )
+            yield Finding(
+                "commit-hangs",
+                Severity.WARN,
+                f"{member.label}: commit hangs",
+                _running_commit_text(member),
+                advice,
+                member_id=member.id,
+                about=(member.label,),
+            )
+
+
+def _running_commit_text(member: Member) -> str:
+    seconds = member.commit_age_seconds
+    return f"A database commit of {member.label} has taken {seconds:.1f} s or more."
+
+
 def _check_disk_latencies(members: Sequence[Member]) -> Iterator[Finding]:
     """Report slow writes, beginning with the member that is furthest over a limit."""
 
@@ -918,10 +947,10 @@ def _check_disk_latencies(members: Sequence[Member]) -> Iterator[Finding]:
     for member in sorted(members, key=excess, reverse=True):
         for name, action in DISK_ACTIONS.items():
             seconds = member.p99_seconds.get(name, 0.0)
+            if name == "commit" and member.commit_age_seconds > HANGING_COMMIT_SECONDS:
+                continue  # reported as "commit-hangs"
             if name == "commit" and member.commit_age_seconds > FLUSH_SECONDS_WARN:
-                summary = (
-                    f"{action} takes {member.label} {member.commit_age_seconds:.1f} s or more."
-                )
+                summary = _running_commit_text(member)
             elif seconds > SLOW_SECONDS[name]:
                 summary = f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99)."
             else:

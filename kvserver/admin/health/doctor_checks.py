@@ -26,7 +26,7 @@ from kvserver.admin.health.activity import (
     with_links_and_disks,
     with_metrics,
 )
-from kvserver.admin.health.diagnosis import Finding, Health, Severity, diagnose
+from kvserver.admin.health.diagnosis import SLOW_WRITE_FINDINGS, Finding, Health, Severity, diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
@@ -224,7 +224,7 @@ def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Fin
     """Report that the disks are fast enough, or that there were too few samples to tell."""
     if any(row.is_stalled for row in health.rows):
         return  # a hung disk completes no sync, however many writes there are
-    if health.has_finding("slow-fsync") or health.has_finding("slow-commit"):
+    if any(map(health.has_finding, SLOW_WRITE_FINDINGS)):
         return
     if names := _lacking_samples(samplers, "fsync"):
         summary = f"There were too few writes just now to judge the disks ({names})."

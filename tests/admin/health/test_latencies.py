@@ -51,7 +51,7 @@ async def test_hanging_commit_is_reported_but_changes_no_health_check(
         status, _ = await member.get("/health")
         release.set()
     [finding] = health.problems
-    assert (finding.id, finding.about) == ("slow-commit", ("m1",))
+    assert finding.summary.startswith("A database commit of m1 has taken")
     assert not health.has_finding("latency")
     assert (status, health.healthy_count, health.rows[0].is_stalled) == (200, 1, False)
     assert member.log.find(SLOW_COMMIT)[0]["local-member-id"] == health.rows[0].member.hex_id
@@ -102,6 +102,19 @@ def test_advice_for_slow_writes_names_the_disk_and_the_processor(latency: str) -
     [finding] = health_of([replace(responding(1), p99_seconds={latency: 0.1})]).problems
     assert "disk" in finding.advice and "processor" in finding.advice
     assert "disk" not in finding.title
+
+
+@pytest.mark.parametrize(("age_seconds", "ids"), [(0.9, []), (4, ["slow-commit"])])
+def test_running_commit_is_slow_after_a_second(age_seconds: float, ids: list[str]) -> None:
+    health = health_of([replace(responding(1), commit_age_seconds=age_seconds)])
+    assert [finding.id for finding in health.problems] == ids
+
+
+def test_only_the_leaders_hanging_commit_is_said_to_stop_all_writes() -> None:
+    members = [replace(responding(number), commit_age_seconds=11) for number in (1, 2)]
+    leader, follower = health_of(members).problems
+    assert leader.id == follower.id == "commit-hangs"
+    assert "kvctl move-leader" in leader.advice and "all writes" not in follower.advice
 
 
 def distant(number: int, round_trip_seconds: float, timeout_seconds: float | None) -> Member:

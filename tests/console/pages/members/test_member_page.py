@@ -13,6 +13,7 @@ from console.cluster_api import Reader, member_metrics
 from console.cluster_api.client_pool import clients
 from console.domain.alerts import cluster_problems
 from console.monitoring.recorder import record
+from kvserver.admin.health import diagnosis
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, states, text_of, texts
 from tests.support.members.clusters import cluster_of, running_cluster
@@ -96,7 +97,9 @@ def test_overview_names_the_client_that_calls_wait_for(as_viewer, cluster, tmp_p
         clients.close()
 
 
-def test_overview_names_the_member_whose_commit_hangs(as_viewer, cluster, tmp_path) -> None:
+def test_overview_names_the_member_whose_commit_hangs(
+    as_viewer, cluster, tmp_path, monkeypatch
+) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members:
         server = members[0].process
         server.flags = [*server.flags, "--election-timeout=1500"]
@@ -104,10 +107,13 @@ def test_overview_names_the_member_whose_commit_hangs(as_viewer, cluster, tmp_pa
         members.start()
         cluster.endpoints = server.client_url
         cluster.save()
-        wait_until(lambda: Reader(cluster).health().has_finding("slow-commit"), 60, "a warning")
+        monkeypatch.setattr(diagnosis, "HANGING_COMMIT_SECONDS", 0.5)
+        wait_until(lambda: Reader(cluster).health().has_finding("commit-hangs"), 60, "a warning")
         page = as_viewer.get(reverse("overview", args=["one"]))
-        assert f"Committing to the database takes {server.name}" in text_of(page, "#verdict")
-        assert Reader(cluster).health().rows[0].member.election_timeout_seconds == 1.5
+        assert f"A database commit of {server.name}" in text_of(page, "#verdict")
+        health = Reader(cluster).health()
+        assert [problem.kind for problem in cluster_problems(health)] == ["commit-hangs"]
+        assert health.rows[0].member.election_timeout_seconds == 1.5
         clients.close()
 
 
