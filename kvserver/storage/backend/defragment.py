@@ -46,6 +46,9 @@ from kvserver.storage.filesystem import RealFileSystem
 RESERVE_BYTES = WAL_SEGMENT_BYTES + FULL_DISK_BYTES
 """The disk space that a defragmentation leaves free if its copy may not fit. The member needs this
 space, because a write that fails on a full disk stops the member."""
+CATCH_UP_FACTOR = 1.5
+"""How many bytes a step copies for each new byte. Under any load, the copy then ends when the
+data has about tripled, or sooner. A higher factor would take more of a busy disk from the WAL."""
 
 
 class DefragmentJob:
@@ -113,9 +116,9 @@ class DefragmentJob:
         discard(self._temporary)
 
     def _step(self, pause: Pause) -> Environment:
-        """Copy the next rows and commit them. A step also copies twice the bytes that were appended
-        since the last step. So under any load, the data can only about double during the copy."""
-        budget_bytes = self._step_bytes + 2 * self._appended_bytes
+        """Copy the next rows and commit them. A step copies more bytes than were appended since the
+        last step. Otherwise the copy would never catch up with a busy member."""
+        budget_bytes = self._step_bytes + int(CATCH_UP_FACTOR * self._appended_bytes)
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
             self._copy = Environment(self._temporary, self._map_size_bytes)

@@ -328,7 +328,7 @@ def test_unfinished_copy_is_deleted_with_the_file_that_it_copies(
     assert not list(tmp_path.glob("db.tmp*"))
 
 
-def test_defragmentation_under_heavy_writes_ends_when_the_database_has_about_doubled(
+def test_defragmentation_under_heavy_writes_ends_when_the_database_has_about_tripled(
     open_lmdb: Open,
 ) -> None:
     backend = open_lmdb(limits=SHORT_STEPS)
@@ -340,7 +340,7 @@ def test_defragmentation_under_heavy_writes_ends_when_the_database_has_about_dou
         flush(backend)
 
     append(1000)
-    for _ in range(14):
+    for _ in range(28):
         job = backend.begin_defragment()
         assert job is not None
         job.run(NO_PAUSE)
