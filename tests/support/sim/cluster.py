@@ -329,7 +329,9 @@ class Cluster:
 
     def _unanswered_reads(self) -> list[str]:
         """Report reads that timed out long after the last fault."""
-        settled = max(self._healed + LIVENESS_SECONDS / 2, self._repaired)
+        # A read can use up its time at a member whose repair outlasts the check of progress.
+        late_repairs = [machine.repaired_at for machine in self.machines.values()]
+        settled = max(self._healed + LIVENESS_SECONDS / 2, self._repaired, *late_repairs)
         # Among distant members, signing in again takes most of a read's time.
         slow = [user.name for user in self.users] if self.profile.distance_seconds else []
         return [

@@ -171,6 +171,8 @@ class Machine:
         self.repairing: Process | None = None
         """The process that has found damage and waits for a healthy majority."""
         self.repairs = 0
+        self.repaired_at = 0.0
+        """When the member last began to serve clients again after damage."""
         self.needs_majority = False
         """Whether the member has found damage and has kept its files so far."""
         self.failed_joins = 0
@@ -274,6 +276,8 @@ class Process:
 
     def _published(self, future: asyncio.Future[None]) -> None:
         self.machine.has_served = True
+        if self.machine.is_damaged:
+            self.machine.repaired_at = self.world.now
         self.machine.is_damaged = self.machine.has_damaged_file
 
     async def repair(self, damage: FatalError) -> None:
