@@ -55,7 +55,9 @@
     if (connection?.readyState !== WebSocket.OPEN || ++silentTicks <= SILENT_TICKS_MAX) return;
     showStatus("poll", "no response");
     reportFailure("The console doesn't respond.");
-    connection.close(); // the page reconnects as after any other close
+    // A silent socket needs a minute to close, and its close must not end the next socket.
+    connection.onclose = null;
+    socket.reconnect();
   }, TICK_MS);
 
   document.addEventListener("htmx:wsOpen", (event) => {

@@ -248,8 +248,15 @@ def test_reconnected_socket_shows_missed_events(tab: Visit, served_store) -> Non
 
 def test_silent_socket_is_reported_and_replaced(tab: Visit, served_store) -> None:
     servers: list[WebSocketRoute] = []
+    sockets: list[WebSocketRoute] = []
     page = tab.page
-    page.route_web_socket(re.compile("/watch"), lambda ws: servers.append(ws.connect_to_server()))
+
+    def forward(ws: WebSocketRoute) -> None:
+        sockets.append(ws)
+        if len(sockets) != 2:  # the second socket gets no response
+            servers.append(ws.connect_to_server())
+
+    page.route_web_socket(re.compile("/watch"), forward)
     page.clock.install()
     tab.open("/c/local/watch?prefix=/silent/")
     served_store.put(b"/silent/1", b"v")
@@ -260,11 +267,14 @@ def test_silent_socket_is_reported_and_replaced(tab: Visit, served_store) -> Non
     served_store.put(b"/silent/2", b"v")
     page.clock.run_for(35_000)
     expect(page.locator("#stalled")).to_contain_text("Not updating since")
-    expect(page.locator(CHIP)).not_to_have_text("live")
+    page.clock.run_for(1000)
+    expect(page.locator(CHIP)).to_have_text("connecting")
+    page.clock.run_for(35_000)
     page.clock.resume()
     expect(page.locator(CHIP)).to_have_text("live")
     expect(page.locator(ROWS)).to_have_count(2)
     expect(page.locator("#stalled")).to_be_empty()
+    assert len(sockets) == 3
 
 
 def test_watch_page_shows_the_newest_events_without_scripts(
