@@ -198,9 +198,14 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
     key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
     etcd_role = auth.role(request.reader, name)
     matching = etcd_role.permissions_on(*key_and_end)
+    if not matching and request.method == "POST":
+        messages.info(request, "That permission has already been revoked.")
+        return redirect(ROLE.page(request, name))
     if not matching:
         raise InvalidInput("the role has no permission on this range")
-    permission = matching[0]
+    # A revocation removes all permissions on the range.
+    kinds = {held.kind for held in matching}
+    permission = Permission(kinds.pop() if len(kinds) == 1 else "readwrite", *key_and_end)
     step = steps.revoke_permission(request, name, permission)
     digest = steps.digest([step], matching)
     if DigestForm.confirms(request, digest):

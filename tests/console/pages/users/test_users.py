@@ -393,6 +393,14 @@ def test_preview_is_shown_again_if_a_colleague_has_changed_the_same_range(
     assert (confirm(admin, again).status_code, kinds()) == (302, kinds_left)
 
 
+def test_revocation_names_all_that_it_removes_and_can_be_confirmed_twice(admin, auth_admin) -> None:
+    auth_admin.role("r", (0, b"/a/", b""), (0, b"/a/", b"/a0"), (1, b"/a/", b"/a0"))
+    preview = admin.get(url("revoke_permission", name="r", key="/a/", range_end="/a0"))
+    assert text_of(preview, "form.confirm .object").startswith("read and write")
+    confirm(admin, preview)
+    assert "already been revoked" in admin.get(confirm(admin, preview)["Location"]).text
+
+
 def test_pages_that_remove_access_warn_about_open_watches(admin, auth_admin, kind) -> None:
     admin.get(url("overview"))  # finds out which server runs
     auth_admin.role("r")
