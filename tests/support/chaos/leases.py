@@ -20,6 +20,8 @@ from tests.support.chaos.load import CALL_SECONDS_MAX, Caller
 from tests.support.models.linearizability import Operation
 
 PREFIX = b"lease/"
+LESSOR = "lessor"
+"""The client name of the revoke that stands for a lease's expiry in the history."""
 PAUSE_SECONDS = 0.3
 
 
@@ -70,7 +72,7 @@ class LeaseClient(threading.Thread):
         if granted is None:
             return
         self.renewals.append(Renewal(granted.ID, sent, granted.TTL))
-        caller.history.add(Operation("lessor", "", rpc.LeaseRevokeRequest(ID=granted.ID), sent))
+        caller.history.add(Operation(LESSOR, "", rpc.LeaseRevokeRequest(ID=granted.ID), sent))
         for _ in range(2):
             self._number += 1
             key = PREFIX + f"{caller.name}-{self._number}".encode()

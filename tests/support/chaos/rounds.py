@@ -19,7 +19,7 @@ import grpc
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember
 from tests.support.chaos.faults import FaultContext, FullDisk
-from tests.support.chaos.leases import LeaseClient, LeaseList
+from tests.support.chaos.leases import LESSOR, LeaseClient, LeaseList
 from tests.support.chaos.load import READS, Caller, CallHistory, Client, start_clients
 from tests.support.chaos.plan import Planned
 from tests.support.chaos.slow_watches import overtake_slow_watches
@@ -251,11 +251,12 @@ class Rounds:
         if len(result.plan) == 1:
             result.failover_seconds = _failover(context, operations)
             result.write_gap_seconds = _write_gap(context, operations)
+        # A lease can expire at any later time, because outages and new leaders prolong it.
         horizon = self.history.now() - UNRESOLVED_SECONDS_MAX
         self._unresolved = [
             operation
             for operation in everything
-            if operation.is_unknown and operation.invoked > horizon
+            if operation.is_unknown and (operation.invoked > horizon or operation.client == LESSOR)
         ]
 
     def _leases(self, member: ChaosMember) -> LeaseList:
