@@ -32,6 +32,10 @@ FOUND = {
     400101: "basic",
     # The simulator expected progress although only a damaged member knew of the third voter.
     1798680943000: "full",
+    # The simulator judged a read that had waited for a member whose repair hadn't ended.
+    1798986474319: "full",
+    # The simulator took an entry for written that was proposed while a `Ready` was held back.
+    1798986475087: "full",
 }
 """Seeds that once found a bug, with their profiles."""
 

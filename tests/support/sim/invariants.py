@@ -275,7 +275,7 @@ class Invariants:
             led_last if is_same_reign else None,
         )
         if node.is_leader:
-            process.led = node.term, node.last_index
+            process.led = node.term, entries[-1].index
             self._check_changes(process, entries)
 
     def _check_changes(self, process: Process, entries: list[Entry]) -> None:
