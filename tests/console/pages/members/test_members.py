@@ -111,7 +111,8 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
     """Submit the page's form until the cluster accepts it.
 
     After a short interruption, a peer connection counts as unhealthy for a few seconds
-    (spec/cluster.md §3.6).
+    (spec/cluster.md §3.6). And a learner's status shows entries that it hasn't synced yet, while
+    the leader counts only synced ones.
     """
     responses: list = []
 
@@ -121,7 +122,8 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
         hidden = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form))
         responses.append(browser.post(address, {**hidden, **fields}))
         if responses[-1].status_code != 302:
-            assert "unhealthy cluster" in responses[-1].text, plain(responses[-1].text)
+            text = plain(responses[-1].text)
+            assert "unhealthy cluster" in text or "in sync with leader" in text, text
         return responses[-1].status_code == 302
 
     wait_until(is_accepted, SECONDS_MAX, f"{address} is taken")
@@ -275,10 +277,15 @@ def test_member_is_added_started_promoted_and_removed(
             return shown.status_code == 200 and not unmet(shown)
 
         wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
-        assert as_operator.post(page("promote_member"), {"member": member_id}).status_code == 302
+        promotion = page("promote_member", member=member_id)
+        post_until_accepted(as_operator, page("promote_member"), promotion, {})
         wait_until_applied(three)
-        clear_sampler_cache()
-        assert "4 of 4 healthy" in as_operator.get(page("overview")).text
+
+        def all_are_healthy() -> bool:
+            clear_sampler_cache()
+            return "4 of 4 healthy" in as_operator.get(page("overview")).text
+
+        wait_until(all_are_healthy, SECONDS_MAX, "four healthy voters")
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
             page("update_member"), {"member": member_id, "peer_urls": f"{peer}\n{moved}"}
@@ -295,7 +302,7 @@ def test_member_is_added_started_promoted_and_removed(
         assert member_id not in ids(three).values()
     finally:
         fourth.terminate()
-    assert audit() == [
+    assert [row for row in audit() if row != ("promote member", "refused")] == [
         ("add member as learner", "done"),
         ("promote member", "done"),
         ("update member", "done"),
@@ -431,4 +438,4 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
     follow("promote")
     clear_sampler_cache()
     assert "replaced" in states(as_operator.get(assistant_url))
-    assert "m8" in ids([s for s in three if s is not failed])
+    assert "m8" in ids([s for s in three[:3] if s is not failed])
