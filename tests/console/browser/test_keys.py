@@ -315,9 +315,10 @@ def test_search_runs_to_the_end_and_can_be_stopped(tab: Visit, keys: Store) -> N
         for start in range(0, 21_000, 100):
             keys.put_all({b"/many/%05d" % n: b"v" for n in range(start, start + 100)})
     page = tab.page
+    # Playwright can lose a route that is added during a navigation.
+    page.route(re.compile("after="), lambda route: None)  # the second step never ends
     tab.open("/c/local/keys?prefix=/many/")
     tab.press("s")
-    page.route(re.compile("after="), lambda route: None)  # the second step never ends
     expect_state(page, "not-started")
     tab.settle()
     page.get_by_role("searchbox").fill("/m*/*0999")
