@@ -12,6 +12,7 @@ import fcntl
 import os
 import resource
 import signal
+import socket
 import struct
 import sys
 from pathlib import Path
@@ -44,6 +45,8 @@ if sys.platform == "linux":
     THREAD_USAGE = resource.RUSAGE_THREAD
     """The argument with which `getrusage` measures the calling thread. On macOS, it measures the
     whole process."""
+    TCP_KEEPALIVE_IDLE = socket.TCP_KEEPIDLE
+    """The socket option for the idle seconds before the first keep-alive probe."""
 
     _LIBC = ctypes.CDLL(None)
     _PUNCH_HOLE = 0x03  # FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE
@@ -128,6 +131,7 @@ else:
     POWER_SIGNALS = ()
     OPEN_FILES_DIRECTORY = "/dev/fd"
     THREAD_USAGE = resource.RUSAGE_SELF
+    TCP_KEEPALIVE_IDLE = socket.TCP_KEEPALIVE
 
     _OPEN_MAX = 10_240  # macOS reports no hard limit, but may refuse a higher soft one
 

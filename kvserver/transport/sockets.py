@@ -16,7 +16,12 @@ import sys
 import termios
 from contextlib import suppress
 
+from kvserver.platform import system
+
 ANY_ADDRESS = "::"
+KEEPALIVE_IDLE_SECONDS = 30
+KEEPALIVE_INTERVAL_SECONDS = 15
+KEEPALIVE_PROBES = 9
 _ANY_HOSTS = frozenset(("", "0.0.0.0", ANY_ADDRESS))
 _NO_IPV6 = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
@@ -76,9 +81,21 @@ def _bind(family: int, address: str, port: int, reuse_port: bool) -> socket.sock
         if family == socket.AF_INET6:
             takes_ipv6_only = int(address != ANY_ADDRESS)
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, takes_ipv6_only)
+        _enable_keepalive(bound)
         bound.bind((address, port))
         bound.setblocking(False)
     except BaseException:
         bound.close()
         raise
     return bound
+
+
+def _enable_keepalive(listener: socket.socket) -> None:
+    """Make the system probe idle connections, which inherit these options from their listener
+    (spec/wire-api.md §3.3). Then a firewall doesn't forget them, and those of vanished clients end.
+
+    `TCP_USER_TIMEOUT` isn't set, because it would also disconnect a client that doesn't read."""
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    listener.setsockopt(socket.IPPROTO_TCP, system.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_SECONDS)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_SECONDS)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -21,6 +22,7 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from kvserver.testing.ports import free_port
 from kvserver.transport import HttpRequest, HttpResponse, Server
+from kvserver.transport.acceptor import ProtocolDetector
 from tests.support.access.certificates import Authority
 from tests.support.members.in_process import Lines, config
 
@@ -249,3 +251,24 @@ def test_peer_certificate_named_like_its_ca_is_a_problem_only_on_a_tls_port(
         tmp_path, listen_peer_urls=urls, peer_cert_file=str(cert), peer_key_file=str(key)
     )
     assert (str(cert) in listeners(found, Lines()).peer_tls_problem) == (scheme == "https")
+
+
+@pytest.mark.parametrize(
+    ("listen", "host"), [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.1"), ("::1", "::1")]
+)
+async def test_accepted_connection_has_etcds_tcp_keepalive(
+    listen: str, host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All listeners are opened this way, and TLS or a protocol is chosen only after the accept."""
+    accepted: asyncio.Queue[asyncio.Transport] = asyncio.Queue()
+    monkeypatch.setattr(ProtocolDetector, "connection_made", lambda _, t: accepted.put_nowait(t))
+    server = Server((), None)
+    _, port = await server.listen_tcp(listen, 0)
+    with socket.create_connection((host, port)), closing(await accepted.get()) as transport:
+        option = transport.get_extra_info("socket").getsockopt
+        assert option(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert option(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 30
+        assert option(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 15
+        assert option(socket.IPPROTO_TCP, socket.TCP_KEEPCNT) == 9
+        assert option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 0
+    await server.drain(0)

@@ -17,7 +17,7 @@ LINUX_NAMES = {
     os: "fdatasync posix_fadvise posix_fallocate sched_getaffinity RWF_DSYNC waitid",
     resource: "RUSAGE_THREAD",
     signal: "SIGPWR",
-    socket: "SOCK_CLOEXEC",
+    socket: "SOCK_CLOEXEC TCP_KEEPIDLE",
 }
 
 
@@ -30,6 +30,7 @@ def refuse_proc(event: str, arguments: tuple) -> None:
 
 
 if sys.platform == "linux":
+    socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
     for module, names in LINUX_NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
