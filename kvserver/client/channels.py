@@ -34,7 +34,7 @@ class CurrentChannel(Enum):
     READS = auto()
     """For reads and watches. A move to another member cancels them."""
     CONTROL = auto()
-    """For probes, lease renewals, sign-ins and writes. A move doesn't cancel them."""
+    """For probes, lease renewals, lock checks, sign-ins and writes. A move doesn't cancel them."""
 
 
 Route = CurrentChannel | Endpoint | Stubs

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from itertools import count, islice
 from typing import Any, TypeVar
 
@@ -29,8 +30,9 @@ from kvserver.client.errors import (
 )
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
+from kvserver.client.stubs import KEEP_OPEN_SECONDS, lock_check
 from kvserver.client.transport import Transport
-from kvserver.client.txn import Compare
+from kvserver.client.txn import Compare, Get, Txn, txn_request
 from kvserver.client.waiting import (
     Background,
     Inbox,
@@ -97,6 +99,15 @@ def _attempt_seconds(client: KeyCalls, failures: int) -> float:
     """Return an attempt's timeout. It grows with each failure, up to the client's timeout."""
     grown = ATTEMPT_SECONDS * 1.5 ** min(failures, 20)
     return min(grown, max(client._seconds, ATTEMPT_SECONDS))
+
+
+async def _have_keys(sessions: list[Session], client: KeyCalls) -> bool:
+    """Whether the keys of all `sessions` still exist. Raises `CallFailed`."""
+    # Include a read, because a member answers a transaction without operations from its local data.
+    read = Get(sessions[0].key, keys_only=True)
+    request = txn_request(Txn(tuple(session.guard for session in sessions), (read,), ()))
+    response = await client.read(lock_check, request)
+    return bool(response.succeeded)
 
 
 class Session:
@@ -167,8 +178,7 @@ class Session:
             return True
         # The check counts as part of the release, so that the client's `close` waits for both.
         self.released_at = monotonic()
-        response = await repeat(self._client, lambda client: client.txn([self.guard]), deadline)
-        return response.succeeded
+        return await repeat(self._client, partial(_have_keys, [self]), deadline)
 
     async def grant(self, deadline: float) -> None:
         """Create the lease and start renewing it. Raises `Unavailable` at the deadline, and
@@ -244,6 +254,8 @@ class Session:
         return True
 
     async def _keep_alive(self) -> None:
+        if self.ttl_seconds / RENEWALS_PER_TTL > KEEP_OPEN_SECONDS:
+            self._keeper.start(self._keeper.keep_connection_open)
         failures = 0
         granted_at = self.expires_at - self.ttl_seconds
         due_at = granted_at + self.ttl_seconds / RENEWALS_PER_TTL
@@ -298,15 +310,14 @@ class Session:
         """Whether the keys of all `sessions` still exist. False if the request fails."""
         client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
         try:
-            response = await client.txn([session.guard for session in sessions])
+            return await _have_keys(sessions, client)
         except CallFailed:
             return False
-        return bool(response.succeeded)
 
     async def _check_key(self) -> None:
         client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
         with suppress(CallFailed):  # the next renewal checks again
-            if not (await client.txn([self.guard])).succeeded:
+            if not await _have_keys([self], client):
                 self.end()
 
     async def _keep_revoking(self) -> None:
@@ -364,13 +375,24 @@ class Session:
 
 
 class Keeper(Background):
-    """The thread that renews and revokes a client's leases. Each job is a method of a `Session`."""
+    """The thread that renews and revokes a client's leases. Each job is a method of a `Session`,
+    except `keep_connection_open`."""
 
-    def __init__(self, _: Transport) -> None:
+    def __init__(self, transport: Transport) -> None:
         super().__init__()
+        self._transport = transport
         self.is_closing = False
         self.unchecked: dict[Session, None] = {}
         """The sessions of held locks whose keys haven't been checked since the last renewal."""
+
+    async def keep_connection_open(self) -> None:
+        """Use the connection regularly, until no lease is left. One job serves all leases."""
+        due_at = monotonic() + KEEP_OPEN_SECONDS
+        while sessions := [session for session in self._sessions() if not session.is_lost]:
+            for session in sessions:
+                while not await session.wait_lost(due_at):
+                    self._transport.keep_connection_open()
+                    due_at = monotonic() + KEEP_OPEN_SECONDS
 
     async def finish_revocations(self, seconds: float) -> None:
         """Revoke the leases of waiting locks, and give each revocation up to `seconds` from its
@@ -403,4 +425,4 @@ class Keeper(Background):
 
     def _sessions(self) -> set[Session]:
         methods: list[Any] = self.jobs
-        return {method.__self__ for method in methods}
+        return {method.__self__ for method in methods if method.__self__ is not self}

@@ -36,6 +36,8 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
 )
+KEEP_OPEN_SECONDS = 10.0
+"""A channel that is used this often never reaches its idle timeout."""
 REQUIRE_LEADER = (("hasleader", "true"),)
 """With this metadata, a member without a leader refuses a call instead of letting it wait."""
 
@@ -125,6 +127,12 @@ def renewal(stubs: Stubs) -> Any:
 def renewal_at_proxy(stubs: Stubs) -> Any:
     """Select the method that renews a lease through etcd's gRPC proxy."""
     return FirstResponse(stubs.lease.LeaseKeepAlive)
+
+
+def lock_check(stubs: Stubs) -> Any:
+    """Select the method that checks the keys of held locks. Unlike other reads, the check is sent
+    on the connection that renews their leases."""
+    return stubs.kv.Txn
 
 
 def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:

@@ -6,8 +6,8 @@ member; this is called a *move*. Whether a call is repeated depends on its kind:
 - A read is sent again if the member fails, or after a move.
 - A write is sent only to a member that has recently shown that it has a quorum. It is sent again
   only if the error proves that the write wasn't executed.
-- A lease renewal or a sign-in is sent again at intervals, without cancelling the earlier calls.
-  The first response is used."""
+- A lease renewal, a check of held locks or a sign-in is sent again at intervals, without cancelling
+  the earlier calls. The first response is used."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from functools import partial
 from itertools import count
@@ -50,7 +50,9 @@ from kvserver.client.errors import (
 )
 from kvserver.client.monitor import (
     FRESH_SECONDS,
+    IDENTIFY,
     LATE_SECONDS,
+    PROBE_SECONDS,
     TICK_SECONDS,
     Health,
     KnownCluster,
@@ -63,6 +65,7 @@ from kvserver.client.stubs import (
     MethodSelector,
     Stubs,
     grpc_loop,
+    lock_check,
     renewal,
     renewal_at_proxy,
 )
@@ -207,7 +210,7 @@ class Transport:
         """Send a request that is safe to repeat, and return its response. Raises `Unavailable` if
         no member serves it within `seconds`."""
         deadline = monotonic() + seconds
-        if select_method in (renewal, renewal_at_proxy):
+        if select_method in (renewal, renewal_at_proxy, lock_check):
             # Resending more often would overload a client that has many leases.
             interval = min(max(seconds / 3, LATE_SECONDS), RESEND_SECONDS)
             send = partial(self._resend, select_method, request, deadline, interval)
@@ -247,6 +250,14 @@ class Transport:
                     self._sign_in = in_thread(partial(self._authenticate, math.inf))
                     return
         self.monitor.request_check()
+
+    def keep_connection_open(self) -> None:
+        """Send a small request on the connection that renews leases, and ignore the result.
+
+        Call this every `KEEP_OPEN_SECONDS` between two renewals. Otherwise the idle connection is
+        closed, and the next renewal depends on DNS."""
+        with suppress(CallFailed):  # the client is closed, or has just moved
+            self._start(CurrentChannel.CONTROL, lambda s: s.kv.Txn, IDENTIFY, PROBE_SECONDS, ())
 
     async def _send_limited(
         self, request: Any, send: Callable[[Metadata], Awaitable[T]], deadline: float

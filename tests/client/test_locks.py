@@ -37,7 +37,7 @@ from kvserver.client.semaphores import Semaphores
 from kvserver.client.sessions import CANCEL_SECONDS, Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
-from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnResponse
+from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest
 from kvserver.testing import Member, running_member
 from tests.support.members.servers import wait_until
 
@@ -262,16 +262,17 @@ def test_keys_of_many_locks_are_checked_together_and_only_a_deleted_one_is_lost(
     locks = [etcd.lock(f"{name}-{number}", ttl_seconds=600) for number in range(5)]
     for lock in locks:
         lock.acquire()
-    txn = KeyCalls.txn
+    read = KeyCalls.read
     was_batched = threading.Event()
 
-    async def slow_txn(client: KeyCalls, when: list[Any], *operations: Any) -> TxnResponse:
-        if len(when) > 1:
-            was_batched.set()
-        await waiting.sleep(0.1)
-        return await txn(client, when, *operations)
+    async def slow_checks(client: KeyCalls, method: Any, request: Any) -> Any:
+        if isinstance(request, TxnRequest):
+            if len(request.compare) > 1:
+                was_batched.set()
+            await waiting.sleep(0.1)
+        return await read(client, method, request)
 
-    monkeypatch.setattr(KeyCalls, "txn", slow_txn)
+    monkeypatch.setattr(KeyCalls, "read", slow_checks)
     assert was_batched.wait(SECONDS_MAX)
     etcd.delete(locks[2].key)
     assert locks[2].wait_lost(SECONDS_MAX)
@@ -766,15 +767,15 @@ async def test_close_waits_for_a_cancelled_holder_whose_last_check_is_slow(
             is_held.set()
             await asyncio.Event().wait()
 
-    async def slow_txn(*arguments: Any) -> TxnResponse:
+    async def slow_check(*arguments: Any) -> bool:
         await asyncio.sleep(10 * CANCEL_SECONDS)
-        return TxnResponse(succeeded=True)
+        return True
 
     is_held = asyncio.Event()
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         holder = asyncio.create_task(hold())
         await is_held.wait()
-        monkeypatch.setattr(KeyCalls, "txn", slow_txn)
+        monkeypatch.setattr("kvserver.client.sessions._have_keys", slow_check)
         holder.cancel()
     await asyncio.gather(holder, return_exceptions=True)
     assert queue_length(other, name) == 0

@@ -6,6 +6,7 @@ import re
 import threading
 from collections.abc import Iterator
 
+from kvserver.client.stubs import KEEP_OPEN_SECONDS
 from kvserver.client.waiting import monotonic
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -137,8 +138,17 @@ def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) ->
         if once:
             return
         deadline = monotonic() + response.TTL
-        threading.Event().wait(response.TTL / 3)
+        _wait_connected(connection, response.TTL / 3)
     if once:
         raise CommandFailed(NOT_FOUND, EXIT_BAD_CONNECTION)
     if connection.output.format == "simple":
         print(f"lease {lease_text(lease_id)} expired or revoked.")
+
+
+def _wait_connected(connection: Connection, seconds: float) -> None:
+    """Wait without letting the connection close, so that the next renewal needs no DNS lookup."""
+    until = monotonic() + seconds
+    while until - monotonic() > KEEP_OPEN_SECONDS:
+        threading.Event().wait(KEEP_OPEN_SECONDS)
+        connection.client.transport.keep_connection_open()
+    threading.Event().wait(until - monotonic())
