@@ -13,6 +13,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, NoReturn
 
+import google_crc32c
 import uvloop
 
 from kvserver import guides
@@ -54,6 +55,12 @@ GUIDES = {
     FatalError: "recovery#a-member-doesnt-start",
 }
 """The section of the documentation that is logged with a fatal error. The first match counts."""
+SLOW_CHECKSUMS = (
+    "kvserver: the package google-crc32c lacks its C extension, so checksums would be a thousand "
+    "times slower. Use a Linux with glibc, such as Debian. Or install a C compiler and the library "
+    "crc32c (on Alpine: apk add build-base crc32c-dev), and then run: "
+    "pip install --force-reinstall --no-cache-dir google-crc32c"
+)
 
 
 def main() -> None:
@@ -63,6 +70,9 @@ def main() -> None:
     if not __debug__:
         sys.exit("kvserver: the server needs assertions; start it without python -O")
     config, log = load(sys.argv[1:], os.environ)
+    # The test fixtures pass --unsafe-no-fsync, and have little data.
+    if google_crc32c.implementation != "c" and not config.unsafe_no_fsync:
+        sys.exit(SLOW_CHECKSUMS)
     keep_freed_memory()
     sys.setswitchinterval(GIL_SWITCH_SECONDS)
     try:

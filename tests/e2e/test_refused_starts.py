@@ -75,3 +75,18 @@ def test_empty_member_founds_nothing_next_to_a_running_cluster(tmp_path: Path) -
         assert not process.data_dir.exists()
         process.flags = (*process.flags, "--initial-cluster-state=existing")
         process.start()
+
+
+def test_member_without_fast_checksums_starts_only_as_a_test_fixture(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_extension = "import sys; sys.modules['google_crc32c._crc32c'] = None"
+    (tmp_path / "sitecustomize.py").write_text(hide_extension)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as cluster:
+        process = cluster[0].process
+        last_line = refusal(process)
+        assert "google-crc32c" in last_line and "apk add" in last_line
+        process.flags = (*process.flags, "--unsafe-no-fsync")
+        process.start()
+        assert cluster[0].put(b"k", b"v") == 2
