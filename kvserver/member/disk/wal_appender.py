@@ -5,8 +5,8 @@ slower disk would fall further and further behind. So an append waits here while
 and the next write takes all waiting appends and syncs once.
 
 An append is encoded when it arrives, which fixes its bytes and its offset. Joining therefore
-changes only the number of syncs. A crash during a joined write leaves a prefix of its records, as a
-crash during any other write does."""
+changes only the number of syncs. A crash during a joined write can leave holes in its records, as a
+crash during any other write can. The next start cuts the log at the first hole."""
 
 from __future__ import annotations
 
