@@ -41,7 +41,7 @@ from kvserver.raft.plan import plan_ready
 from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.storage.author_log import DISABLED, AuthorLog
+from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.member_record import MemberRecord
 from kvserver.transport.traffic import Traffic
@@ -75,7 +75,7 @@ class Dependencies(NamedTuple):
     """Writes the file `keydeck.member` (IDs and peers), without blocking the event loop."""
     raft_limits: RaftLimits = RaftLimits()
     work_limits: WorkLimits = WORK_LIMITS
-    authors: AuthorLog = DISABLED
+    authors: AuthorLog | None = None
     lag_probe_seconds: float = PROBE_SECONDS
     plan: Plan = plan_ready
     """Puts the steps of a raft `Ready` in a safe order."""

@@ -52,6 +52,7 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.running_cluster import FoundingRefused, refuse_if_quorum
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
+from kvserver.storage.author_files import AuthorFiles
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare, reject_diverged
 from kvserver.storage.filesystem import RealFileSystem, replace_file
@@ -167,20 +168,20 @@ class MemberServer:
             log=self._log,
             save_record=self._save_record,
             work_limits=self._limits,
-            authors=AuthorLog(
-                self._layout.authors,
-                self._config.author_log_bytes,
-                self._config.author_log_retention,
-                self._clock,
-                loop.call_later,
-                OPERATIONS,
-            ),
+            authors=self._open_author_log(),
         )
         self._core = Core(self._config, self._recovered, deps)
         self._removed = self._core.member.inbox.removed
         self._services = Services(self._core, deps, self._layout)
         registry = self._services.monitoring_app.registry
         register_certificates(registry, self._listeners.certificate_ends)
+
+    def _open_author_log(self) -> AuthorLog | None:
+        bytes_max = self._config.author_log_bytes
+        if not bytes_max:
+            return None
+        files = AuthorFiles(self._layout.authors, bytes_max, self._config.author_log_retention)
+        return AuthorLog(files, self._loop, self._clock, OPERATIONS, self._log)
 
     def _save_record(self, record: MemberRecord) -> None:
         def write() -> None:
@@ -365,7 +366,8 @@ class MemberServer:
             await asyncio.wait((durable, self._fatal), return_when=asyncio.FIRST_COMPLETED)
         # A running flush needs the event loop, so it must end before the blocking calls below.
         await self._flush_thread.close()
-        self._core.storage.authors.flush()
+        if self._core.storage.authors is not None:
+            await self._core.storage.authors.close()
         self._wal_thread.stop()
         self._core.storage.read_ahead.stop()
         self._recovered.backend.close()

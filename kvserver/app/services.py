@@ -211,7 +211,7 @@ class Services:
         yield from self._maintenance_service(health).methods(bytes_max)
         yield from self._downgrade_service().methods(bytes_max)
         yield from self._snapshots.methods(bytes_max)
-        yield from ChangesService(self._storage.authors, interceptor, self._loop).methods(bytes_max)
+        yield from ChangesService(self._storage.authors, interceptor).methods(bytes_max)
         yield from self._clients_service().methods(bytes_max)
         yield from self._auth_service().methods(bytes_max)
         yield from health.methods()

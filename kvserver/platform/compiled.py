@@ -65,7 +65,7 @@ MODULES = {
     "rpc/diagnostics": "read_times",
     "rpc/peers": "lease_forwarder",
     "rpc/services": "kv lease watch",
-    "storage": "author_log",
+    "storage": "author_files author_log",
     "storage/backend": "checksums flush lmdb pages write_buffer",
     "storage/bbolt": "importer reader writer",
     "storage/mvcc": """

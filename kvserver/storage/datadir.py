@@ -9,7 +9,7 @@
         snap/  db               the LMDB database (backend/)
                *.snap *.snap.db raft snapshots, and databases received from the leader (snap/)
         wal/   *.wal            the raft log (wal/), unless --wal-dir names another directory
-        authors/                who wrote each revision (author_log.py)
+        authors/                who wrote each revision (author_files.py)
       fixtures/                 self-signed TLS certificates
       set-aside/                earlier data, moved there by `keydeck join` or `keydeck restore`
 

@@ -312,7 +312,7 @@ class ApplyLoop:
 
         # Send the events to watchers, and record who made the change.
         has_events = self._notify_watchers()
-        if has_events and self._authors.is_enabled:
+        if has_events and self._authors is not None:
             remote = None if waiter is None else getattr(waiter, "remote", None)
             # A write is "late" if other members may have applied it much earlier than `now`.
             is_late = proposal is None or (

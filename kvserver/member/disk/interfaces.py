@@ -50,4 +50,4 @@ class Disk(NamedTuple):
     snapshotter: Snapshotter
     wal_thread: LogThread
     flush_thread: FlushThread
-    authors: AuthorLog
+    authors: AuthorLog | None

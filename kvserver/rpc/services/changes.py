@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 
 from kvserver import errors
 from kvserver.proto import changes_pb2
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
+from kvserver.storage.author_files import Author
 from kvserver.storage.author_log import AuthorLog
 from kvserver.transport import Method
 
@@ -22,48 +24,41 @@ REVISIONS_MAX = 10_000
 class ChangesService:
     """The gRPC service that reports who wrote a revision and when."""
 
-    def __init__(
-        self, authors: AuthorLog, interceptor: Interceptor, loop: asyncio.AbstractEventLoop
-    ) -> None:
+    def __init__(self, authors: AuthorLog | None, interceptor: Interceptor) -> None:
         self._authors = authors
         self._interceptor = interceptor
-        self._loop = loop
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary = {"Authors": self.authors}
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
     def authors(self, call: AnyCall, body: bytes) -> None:
-        """Look up the authors of the requested revisions in a thread, then answer the call. Raises
-        `RequestError` if the request has too many revisions."""
+        """Look up the authors of the requested revisions, then answer the call. Raises
+        `RequestError` if the request has too many revisions, or too many lookups wait."""
         request = parse(changes_pb2.AuthorsRequest, body)
         if len(request.revisions) > REVISIONS_MAX:
             raise errors.RequestError(
                 f"keydeck: too many revisions in the request; expected at most {REVISIONS_MAX}",
                 errors.Code.INVALID_ARGUMENT,
             )
-        self._authors.flush()
+        # Clients send no revisions to recognize Keydeck. That must not depend on the disk.
+        if self._authors is None or not request.revisions:
+            call.reply(b"")
+            return
+        self._authors.find(list(request.revisions)).add_done_callback(partial(_respond, call))
 
-        def send_response(future: asyncio.Future[bytes]) -> None:
-            error = future.exception()
-            if error is None:
-                call.reply(future.result())
-            else:
-                call.fail(errors.Code.INTERNAL, f"keydeck: reading the author log failed: {error}")
 
-        reading = self._loop.run_in_executor(None, self._read_authors, list(request.revisions))
-        reading.add_done_callback(send_response)
-
-    def _read_authors(self, revisions: list[int]) -> bytes:
-        return changes_pb2.AuthorsResponse(
-            authors=[
-                changes_pb2.Author(
-                    revision=author.revision,
-                    time=author.seconds,
-                    address=author.address,
-                    user=author.user,
-                    request=author.request,
-                )
-                for author in self._authors.find(revisions)
-            ]
-        ).SerializeToString()
+def _respond(call: AnyCall, finding: asyncio.Future[list[Author]]) -> None:
+    if error := finding.exception():
+        call.fail(errors.Code.INTERNAL, f"keydeck: reading the author log failed: {error}")
+        return
+    response = changes_pb2.AuthorsResponse()
+    for author in finding.result():
+        response.authors.add(
+            revision=author.revision,
+            time=author.seconds,
+            address=author.address,
+            user=author.user,
+            request=author.request,
+        )
+    call.reply(response.SerializeToString())

@@ -16,7 +16,6 @@ async def run(choose: Choices, directory: Path) -> None:
         async with running(directory) as member:
             for _ in range(3):
                 await member.ask("KV/Put", rpc.PutRequest(key=b"a"))
-            member.core.storage.authors.flush()
     for path in sorted((directory / "member/authors").iterdir()):
         content = choose.damaged(path.read_bytes(), 2)
         if path.suffix == ".json" and choose.one_in(2):
