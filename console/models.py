@@ -422,7 +422,7 @@ class SnapshotSchedule(models.Model):
     every_minutes = models.PositiveIntegerField(default=24 * 60)
     keep_count = models.PositiveIntegerField(default=7)
     keep_days = models.PositiveIntegerField(default=0)
-    """The age in days at which snapshots are deleted; 0 for no limit."""
+    """The age in days at which snapshots may be deleted; 0 for no limit."""
     next_at = models.DateTimeField(null=True, db_index=True)
     changed_at = models.DateTimeField(auto_now=True)
     account = models.ForeignKey(Account, null=True, on_delete=models.SET_NULL)

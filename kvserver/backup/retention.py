@@ -39,6 +39,8 @@ class Retention:
     """How far back every moment stays restorable. The limit `snapshots` takes precedence."""
     snapshots: int = 0
     """The maximum number of snapshots."""
+    snapshots_min: int = 0
+    """How many of the newest snapshots the limit `seconds` doesn't delete."""
 
 
 def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
@@ -120,6 +122,8 @@ def apply_retention(
         return not retention.seconds or latest[name] >= now - retention.seconds
 
     needed = _recent_snapshots(catalog, is_recent)
+    if retention.snapshots_min:
+        needed.update(catalog.snapshots[-retention.snapshots_min :])
     if retention.snapshots:
         needed &= set(catalog.snapshots[-retention.snapshots :])
     last_periods = {period.timeline: period for period in catalog.periods}

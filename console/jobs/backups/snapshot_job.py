@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from math import ceil
 from typing import Any, BinaryIO, Protocol
 
 from django.conf import settings
@@ -270,7 +271,9 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     count = schedule.keep_count if schedule else 0
     days = schedule.keep_days if schedule else 0
-    retention = backup.Retention(seconds=days * 86400.0, snapshots=count)
+    # Keep as many as the schedule takes in `days`, or a clock that is ahead would expire them all.
+    count_min = ceil(days * 24 * 60 / schedule.every_minutes) if schedule else 0
+    retention = backup.Retention(seconds=days * 86400.0, snapshots=count, snapshots_min=count_min)
     deleted = backup.apply_retention(_target(folder), retention, now().timestamp())
     verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
     rows = list(verified.filter(file__in=[f"{folder}/{old.name}" for old in deleted]))

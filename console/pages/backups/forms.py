@@ -24,6 +24,8 @@ class ScheduleForm(Form):
         max_value=COUNT_MAX,
         required=False,
         label="Maximum age in days (0 for no limit)",
+        help_text="This limit spares as many of the newest snapshots as the schedule takes in that "
+        "time, so a wrong clock can't delete them.",
     )
 
     def clean(self) -> None:

@@ -40,6 +40,7 @@ from kvserver.errors import BackupError, Code
 from kvserver.proto import rpc_pb2
 from tests.backup.helpers import write_series
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.clock import YEARS, clock_ahead
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, errors, numbers, states
 from tests.support.members.observations import health_of
@@ -321,16 +322,36 @@ def kept(cluster) -> list[bool]:
 
 
 @pytest.mark.parametrize(
-    ("days_later", "expected"), [(1, [True, True]), (3, [False, True])], ids=["young", "old"]
+    ("days_later", "expected"), [(0, [True, True]), (3, [False, True])], ids=["young", "old"]
 )
 def test_retention_by_age_never_deletes_all_snapshots(
     cluster, olga, valid, monkeypatch, days_later, expected
 ) -> None:
-    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=10, keep_days=2)
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=10, keep_days=1)
     monkeypatch.setattr(snapshot_job, "now", lambda: now() + timedelta(days=days_later))
     for _ in range(2):
         save(cluster, olga, valid)
     assert kept(cluster) == expected
+
+
+@pytest.mark.parametrize(("every_days", "keep_count", "count"), [(1, 9, 3), (2, 9, 2), (1, 2, 2)])
+def test_maximum_age_spares_the_newest_snapshots_while_the_clock_is_ahead(
+    cluster, olga, valid, every_days, keep_count, count
+) -> None:
+    SnapshotSchedule.objects.create(
+        cluster=cluster,
+        is_on=True,
+        every_minutes=every_days * 1440,
+        keep_count=keep_count,
+        keep_days=3,
+    )
+    for _ in range(3):
+        save(cluster, olga, valid)
+    with clock_ahead(YEARS):
+        save(cluster, olga, valid)
+    assert kept(cluster) == [False] * (4 - count) + [True] * count
+    save(cluster, olga, valid)
+    assert kept(cluster)[-count:] == [True] * count
 
 
 def test_retention_keeps_the_last_snapshots_after_the_clock_was_set_back(
