@@ -21,7 +21,7 @@ from console.jobs.backups.snapshot_job import archive
 from console.jobs.transfer.plan import remove_old_plans
 from console.jobs.worker import create_for
 from console.models import Account, Cluster, Job, SnapshotSchedule
-from console.monitoring.background import exclusive, lease
+from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
 from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 5.0
@@ -62,11 +62,16 @@ def remove_expired_uploads(at: datetime | None = None) -> int:
 
 
 def start_due_snapshots(at: datetime | None = None) -> list[Job]:
-    """Start every snapshot that is due. Each runs in its own thread."""
+    """Start every snapshot that is due. Each runs in its own thread.
+
+    A snapshot is also due if it is planned more than one interval ahead, because the clock must
+    have been set back since then."""
     at = at or now()
     started = []
-    for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=at):
+    for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__isnull=False):
         next_at = at + timedelta(minutes=schedule.every_minutes)
+        if schedule.next_at and at < schedule.next_at <= next_at + CLOCK_SKEW_MAX:
+            continue
         unchanged = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at)
         is_claimed = unchanged.update(next_at=next_at)
         if not is_claimed:

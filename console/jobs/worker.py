@@ -124,8 +124,9 @@ def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None 
     """Mark running jobs without a recent heartbeat as interrupted, and return their number.
 
     If `among` is given, only the jobs with these primary keys are considered."""
-    limit = now() - timedelta(seconds=older_than_seconds)
-    silent = Job.objects.filter(state=Job.State.RUNNING, heartbeat_at__lte=limit)
+    running = Job.objects.filter(state=Job.State.RUNNING)
+    running.filter(heartbeat_at__gt=now()).update(heartbeat_at=now())  # the clock was set back
+    silent = running.filter(heartbeat_at__lte=now() - timedelta(seconds=older_than_seconds))
     if among is not None:
         silent = silent.filter(pk__in=among)
     with transaction.atomic():

@@ -30,6 +30,8 @@ TAKEOVER_SECONDS = 20.0
 """Another process takes the lease if it hasn't been renewed for this long."""
 STALL_SECONDS = 120.0
 """A task has stalled if its next successful run is overdue by this long."""
+CLOCK_SKEW_MAX = timedelta(seconds=20)
+"""A stored time that is this much too far in the future comes from a wrong clock."""
 
 _tasks: set[str] = set()
 
@@ -80,6 +82,11 @@ class Lease:
         BackgroundLease.objects.filter(process=self.process).delete()
 
     def _claim(self) -> bool:
+        # A renewal in the future counts from now. Taking the lease at once would be wrong, because
+        # its holder may be alive.
+        BackgroundLease.objects.filter(renewed_at__gt=now() + CLOCK_SKEW_MAX).update(
+            renewed_at=now()
+        )
         ours = {"process": self.process, "renewed_at": now(), "key_digest": _key_digest()}
         available = Q(process=self.process) | ~_is_current()
         if BackgroundLease.objects.filter(available).update(**ours):
@@ -103,6 +110,8 @@ def exclusive(name: str, seconds: Callable[[], float], task: Callable[[], None])
         if not lease.is_held:
             return
         Heartbeat.objects.get_or_create(task=name, defaults={"due_at": now()})
+        # After the clock was set back, a heartbeat in the future would hide a failure of this run.
+        Heartbeat.objects.filter(task=name, due_at__gt=now()).update(due_at=now())
         task()
         due_at = now() + timedelta(seconds=seconds())
         Heartbeat.objects.filter(task=name).update(succeeded_at=now(), due_at=due_at)
@@ -119,8 +128,8 @@ def stalled_tasks() -> list[str]:
 def holder_with_other_key() -> str | None:
     """Return the name of the process that holds the lease, if its SECRET_KEY differs from this
     process's key. Otherwise, return None."""
-    holders = BackgroundLease.objects.filter(_is_current()).exclude(key_digest=_key_digest())
-    return holders.values_list("process", flat=True).first()
+    holders = BackgroundLease.objects.filter(_is_current(), renewed_at__lte=now() + CLOCK_SKEW_MAX)
+    return holders.exclude(key_digest=_key_digest()).values_list("process", flat=True).first()
 
 
 def _is_current() -> Q:

@@ -11,6 +11,7 @@ from django.utils.timezone import now
 from console.models import BackgroundLease, Heartbeat
 from console.monitoring import background
 from console.monitoring.background import Lease, exclusive, stalled_tasks
+from tests.console.support.clock import YEARS, clock_ahead
 
 pytestmark = pytest.mark.django_db
 
@@ -85,3 +86,40 @@ def test_downtime_of_the_console_is_not_a_stall(lease: Lease) -> None:
     lease.renew()
     assert stalled_tasks() == []
     assert [beat.task for beat in Heartbeat.objects.all()] == ["tests"]
+
+
+def test_lease_of_a_crashed_process_expires_after_the_clock_was_set_back(lease: Lease) -> None:
+    with clock_ahead(YEARS):
+        Lease().renew()
+    assert holders(lease) == [False]
+    with clock_ahead(timedelta(seconds=background.TAKEOVER_SECONDS + 1)):
+        assert holders(lease) == [True]
+
+
+@pytest.mark.parametrize("difference", [timedelta(seconds=5), timedelta(seconds=-5), YEARS])
+def test_lease_keeps_one_holder_while_the_clocks_differ(lease: Lease, difference) -> None:
+    other = Lease()
+    for _ in range(3):
+        with clock_ahead(difference):
+            lease.renew()
+        other.renew()
+        assert (lease.is_held, other.is_held) == (True, False)
+
+
+def test_future_lease_with_another_key_does_not_prevent_a_start(lease: Lease, settings) -> None:
+    with clock_ahead(YEARS):
+        lease.renew()
+        settings.SECRET_KEY = "another"
+        assert background.holder_with_other_key() == lease.process
+    assert background.holder_with_other_key() is None
+
+
+def test_failing_task_is_stalled_after_the_clock_was_set_back(lease: Lease) -> None:
+    run = exclusive("tests", lambda: 1, [None].pop)._task
+    lease.renew()
+    with clock_ahead(YEARS):
+        run()
+    with pytest.raises(IndexError):
+        run()
+    with clock_ahead(timedelta(seconds=background.STALL_SECONDS + 1)):
+        assert stalled_tasks() == ["tests"]

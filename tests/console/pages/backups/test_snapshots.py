@@ -481,6 +481,41 @@ def test_scheduled_snapshot_runs_once_per_interval(cluster, monkeypatch) -> None
     assert len(started) == 1
 
 
+@pytest.mark.parametrize(
+    ("error", "count"), [(YEARS, 1), (timedelta(minutes=5), 1), (timedelta(seconds=5), 0)]
+)
+def test_snapshot_is_due_after_the_clock_was_set_back_by_more_than_seconds(
+    cluster, synchronous_jobs, error, count
+) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, next_at=now())
+    with clock_ahead(error):
+        assert len(scheduler.start_due_snapshots()) == 1
+    assert len(scheduler.start_due_snapshots()) == count
+    assert scheduler.start_due_snapshots() == []
+
+
+def test_schedule_continues_after_a_start_in_1970(cluster, synchronous_jobs) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_days=3, next_at=now())
+    for error in (timedelta(), timedelta(seconds=60 - now().timestamp()), timedelta()):
+        with clock_ahead(error):
+            assert len(scheduler.start_due_snapshots()) == 1
+    assert kept(cluster) == [True] * 3
+
+
+@pytest.mark.parametrize(("is_alive", "state"), [(True, "running"), (False, "interrupted")])
+def test_job_with_a_future_heartbeat_is_interrupted_only_if_it_stays_silent(
+    cluster, is_alive, state
+) -> None:
+    with clock_ahead(YEARS):
+        jobs.create_for(cluster, None, Job.Kind.SNAPSHOT, snapshot_job.stages())
+    assert jobs.mark_interrupted(older_than_seconds=600) == 0
+    with clock_ahead(timedelta(seconds=601)):
+        if is_alive:
+            Job.objects.update(heartbeat_at=now())
+        jobs.mark_interrupted(older_than_seconds=600)
+    assert Job.objects.get().state == state
+
+
 def test_due_snapshot_is_started_by_only_one_of_two_consoles(cluster, monkeypatch) -> None:
     """The other console advances `next_at` between this console's read and its update."""
     monkeypatch.setattr(work, "launch", lambda job: None)
