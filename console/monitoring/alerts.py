@@ -45,7 +45,7 @@ from console.models import (
     Snapshot,
     SnapshotSchedule,
 )
-from console.monitoring.background import exclusive, stalled_tasks
+from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, stalled_tasks
 from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
 from console.monitoring.ticker import Ticker
@@ -58,6 +58,8 @@ PENDING_CHECKS = 5
 """A pending alert is kept for this many checks that don't find its problem, because a check can
 miss a short outage."""
 RETENTION = timedelta(days=90)
+SILENCE_MAX = timedelta(days=31)
+"""Longer than any silence that a user can choose. Only a wrong clock makes a silence end later."""
 
 
 def alert_checks() -> Ticker:
@@ -75,12 +77,15 @@ def check_clusters() -> None:
     _close(orphans, "The connection was removed from the console.")
     Alert.objects.filter(resolved_at__lt=now() - RETENTION).delete()
     Delivery.objects.filter(alert=None, created_at__lt=now() - RETENTION).delete()
-    Silence.objects.filter(ends_at__lt=now()).delete()
+    Silence.objects.exclude(ends_at__range=(now(), now() + SILENCE_MAX)).delete()
     _check_each_cluster(_check_health)
 
 
 def check_backups() -> None:
     """Update the alerts about the backups of all clusters."""
+    # A backup is expected from the time of its settings, which a wrong clock may put in the future.
+    for model in (SnapshotSchedule, ContinuousBackup):
+        model.objects.filter(changed_at__gt=now()).update(changed_at=now())
     _check_each_cluster(_check_backups)
 
 
@@ -145,7 +150,8 @@ def _check_backups(cluster: Cluster) -> None:
         ended = (Job.State.DONE, Job.State.STOPPED, Job.State.INTERRUPTED)
         job = cluster.jobs.filter(kind=Job.Kind.SNAPSHOT, state__in=ended).first()
         failure = job.detail if job and job.state != Job.State.DONE else None
-        saved = cluster.snapshots.filter(state=Snapshot.State.VERIFIED).first()
+        verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
+        saved = verified.filter(taken_at__lte=now() + CLOCK_SKEW_MAX).first()
         due_at = schedule.changed_at
         if saved:
             due_at = max(due_at, saved.taken_at + timedelta(minutes=schedule.every_minutes))
@@ -156,7 +162,8 @@ def _check_backups(cluster: Cluster) -> None:
 
 def _is_presumed_lagging(cluster: Cluster) -> bool:
     """Whether a backup that can't be read was already overdue, or has been failing for LAG_MAX."""
-    has_failed_for_long = Q(kind=BACKUP_FAILED, started_at__lt=now() - LAG_MAX)
+    is_new = Q(started_at__range=(now() - LAG_MAX, now() + LAG_MAX))
+    has_failed_for_long = Q(kind=BACKUP_FAILED) & ~is_new
     is_overdue = Q(kind=BACKUP_OVERDUE, clear_checks=0)
     return cluster.alerts.filter(has_failed_for_long | is_overdue, resolved_at=None).exists()
 

@@ -15,11 +15,11 @@ from threading import Thread
 from typing import Any
 
 from django.db import connections
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.domain.alerts import retry_delay
+from console.domain.alerts import RETRY_SECONDS_MAX, retry_delay
 from console.encryption import SecretLost, decrypt
 from console.models import Alert, Delivery, NotificationTarget, Silence
 from console.monitoring.alerts import check_console
@@ -29,6 +29,8 @@ from console.monitoring.ticker import Ticker
 TICK_SECONDS = 3.0
 ATTEMPT_TIMEOUT = timedelta(seconds=60)
 """The time after which an attempt without a result is repeated."""
+WAIT_MAX = timedelta(seconds=2 * RETRY_SECONDS_MAX)
+"""An attempt that is planned further ahead is due now, because the clock was set back."""
 RETRY_PERIOD = timedelta(hours=24)
 """How long messages are retried after their alert was resolved."""
 REPEAT_INTERVAL = timedelta(minutes=1)
@@ -126,9 +128,9 @@ def _detach_superseded(alert: Alert) -> None:
     later = _same_alert_and_recipient().filter(event=Event.FIRING, pk__gt=OuterRef("pk"))
     alert.deliveries.exclude(state=State.PENDING).filter(
         Exists(later.exclude(state=State.SILENCED, attempts=0)),
+        ~Q(created_at__range=(now() - REPEAT_INTERVAL, now() + REPEAT_INTERVAL)),
         title=alert.title,
         severity=alert.severity,
-        created_at__lt=now() - REPEAT_INTERVAL,
     ).update(alert=None)
 
 
@@ -175,7 +177,8 @@ def due_messages() -> QuerySet[Delivery]:
     """Return the messages to send now. A message waits while an earlier message about the same
     alert is pending for the same recipient."""
     earlier = _same_alert_and_recipient().filter(state=State.PENDING, pk__lt=OuterRef("pk"))
-    due = Delivery.objects.filter(state=State.PENDING, next_at__lte=now(), recipient__isnull=False)
+    pending = Delivery.objects.filter(state=State.PENDING, recipient__isnull=False)
+    due = pending.exclude(next_at__gt=now(), next_at__lte=now() + WAIT_MAX)
     return due.exclude(Exists(earlier)).order_by("next_at", "pk")
 
 

@@ -34,14 +34,17 @@ from console.models import (
     Heartbeat,
     NotificationTarget,
     Silence,
+    Snapshot,
     SnapshotSchedule,
 )
 from console.monitoring import alerts, senders
 from console.monitoring.alerts import check_backups, check_clusters, check_console
 from console.monitoring.deliveries import Dispatcher, attempt, due_messages, queue_messages
 from console.monitoring.sampler import Poll, sampler
+from console.pages.alerts.forms import DURATIONS
 from kvserver.admin.health.diagnosis import Health
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.clock import YEARS, clock_ahead
 from tests.console.support.pages import errors, select, states, texts
 from tests.console.support.webhook import HANG, Webhook, running_webhook
 from tests.support.members.clusters import running_cluster
@@ -529,3 +532,70 @@ def test_webhook_url_of_a_known_service_gets_that_format(monkeypatch) -> None:
     monkeypatch.setattr("socket.getaddrinfo", lambda *args, **options: [])
     assert senders.describe("https://hooks.slack.com/services/T1/B2/C3") == "Slack"
     assert senders.describe("https://example.com/notify/keydeck") == "Webhook"
+
+
+def backup_alerts(later: timedelta) -> set[str]:
+    with clock_ahead(later):
+        for _ in range(CHECKS_MIN):
+            check_backups()
+    return firing()
+
+
+def test_backup_becomes_overdue_although_its_schedule_and_snapshot_are_in_the_future(prod) -> None:
+    with clock_ahead(YEARS):
+        SnapshotSchedule.objects.create(cluster=prod, is_on=True)
+        Snapshot.objects.create(cluster=prod, state=Snapshot.State.VERIFIED)
+    assert not backup_alerts(timedelta())
+    assert backup_alerts(timedelta(hours=1)) == {"backup-overdue"}
+
+
+def test_snapshot_from_a_slightly_faster_clock_is_not_overdue(prod) -> None:
+    with clock_ahead(timedelta(days=-9)):
+        SnapshotSchedule.objects.create(cluster=prod, is_on=True)
+    with clock_ahead(timedelta(seconds=5)):
+        Snapshot.objects.create(cluster=prod, state=Snapshot.State.VERIFIED)
+    assert not backup_alerts(timedelta())
+
+
+def test_backup_that_became_unreadable_in_the_future_is_overdue(prod, monkeypatch) -> None:
+    def fail(cluster: Cluster) -> None:
+        raise OSError("the storage doesn't respond")
+
+    monkeypatch.setattr(continuous_backup, "periods", fail)
+    with clock_ahead(YEARS):
+        ContinuousBackup.objects.create(cluster=prod, is_on=True)
+    assert backup_alerts(YEARS) == {"backup-failed"}
+    assert backup_alerts(timedelta()) == {"backup-failed", "backup-overdue"}
+    assert ContinuousBackup.objects.get().changed_at <= now()
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(YEARS, 2), (timedelta(seconds=5), 1)])
+def test_retry_is_due_after_the_clock_was_set_back_by_more_than_seconds(
+    observe, recipient, error, attempts
+) -> None:
+    hook = recipient(503, 200)
+    with clock_ahead(error):
+        observe(FULL)
+    deliver()
+    assert len(hook.received) == attempts
+
+
+def test_message_from_the_future_is_repeated_when_its_alert_changes_back(
+    observe, recipient
+) -> None:
+    hook = recipient()
+    with clock_ahead(YEARS):
+        observe(FULL)
+    for title in ("Another title", Alert.objects.get().title):
+        Alert.objects.update(title=title)
+        deliver()
+    assert len(hook.received) == 3
+
+
+def test_silence_from_the_future_ends_and_the_longest_silence_stays(prod, observe) -> None:
+    for error, title in ((YEARS, "wrong"), (timedelta(seconds=5), "longest")):
+        with clock_ahead(error):
+            ends_at = now() + timedelta(hours=max(DURATIONS))
+            Silence.objects.create(cluster=prod, title=title, ends_at=ends_at)
+    observe(HEALTHY)
+    assert [silence.title for silence in Silence.active()] == ["longest"]
