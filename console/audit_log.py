@@ -13,6 +13,7 @@ from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import PermissionDenied
+from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils.timezone import now
 
@@ -138,7 +139,7 @@ def note_read(request: HttpRequest, action: str, target: str, detail: str = "") 
 def note_refusal(request: HttpRequest, reason: str, cluster: Cluster | None) -> None:
     """Record that a signed-in account wasn't allowed to make this request."""
     target = f"{request.method} {request.path[:500]}"
-    recent = AuditRow.objects.filter(account=request.user.pk, at__gt=now() - REPEAT_INTERVAL)
+    recent = _recent_rows(request)
     if request.method == "POST" or not recent.filter(action="request", target=target).exists():
         note(request, "request", target, outcome=Outcome.REFUSED, detail=reason, cluster=cluster)
 
@@ -150,10 +151,15 @@ def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") ->
         query = request.GET.copy()
         query.pop("q", None)  # a search text may be a secret
         detail = f"{request.path}?{query.urlencode(safe='/')}"
-        recent = AuditRow.objects.filter(account=request.user.pk, at__gt=now() - REPEAT_INTERVAL)
-        if not recent.filter(action=action, target=target, detail=detail).exists():
+        if not _recent_rows(request).filter(action=action, target=target, detail=detail).exists():
             note_read(request, action, target, detail)
         state.is_revealed = True
+
+
+def _recent_rows(request: HttpRequest) -> QuerySet[AuditRow]:
+    """Return the account's recent rows, without those that a wrong clock dated far ahead."""
+    period = now() - REPEAT_INTERVAL, now() + REPEAT_INTERVAL
+    return AuditRow.objects.filter(account=request.user.pk, at__range=period)
 
 
 def etcdctl_for(cluster: Cluster) -> Etcdctl:

@@ -22,8 +22,9 @@ def wait_seconds(
     """Return the seconds until the next sign-in attempt is allowed, given the times of `failures`.
 
     There is no delay until `free_attempts` recent attempts have failed. Each further failure
-    doubles the delay, which starts at the latest failure."""
-    recent = [at for at in failures if now - at < WINDOW_SECONDS]
+    doubles the delay, which starts at the latest failure. Failures that a wrong clock dated more
+    than WINDOW_SECONDS ahead are ignored."""
+    recent = [at for at in failures if -WINDOW_SECONDS <= now - at < WINDOW_SECONDS]
     excess_failures = len(recent) - free_attempts
     if excess_failures < 0:
         return 0.0

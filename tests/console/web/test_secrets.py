@@ -7,8 +7,10 @@ from urllib.parse import urlencode
 
 import pytest
 from django.urls import reverse
+from django.utils.timezone import now
 
 from console.models import AuditRow
+from tests.console.support.clock import YEARS
 from tests.console.support.pages import select, states
 
 SECRET = "hunter2"
@@ -54,6 +56,16 @@ def test_pages_mask_a_secret_until_it_is_revealed(
         assert any(text in revealed.text for text in encodings), address
         assert actions() == ["reveal secrets"], address
         AuditRow.objects.all().delete()
+
+
+def test_reveal_is_audited_again_after_the_clock_was_set_back(as_editor, store, prefix) -> None:
+    key = prefix.decode() + "password"
+    store.put(key.encode(), SECRET.encode())
+    [link] = select(as_editor.get(url("key", key=key), follow=True), "#reveal a")
+    as_editor.get(link["href"])
+    AuditRow.objects.update(at=now() + YEARS)
+    as_editor.get(link["href"])
+    assert actions() == ["reveal secrets"] * 2
 
 
 def test_every_way_around_the_mask_is_audited(as_editor, store, prefix: bytes) -> None:
