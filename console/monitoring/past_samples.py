@@ -32,7 +32,8 @@ def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:
     """Return (time, used bytes of the largest database) for the first and the last health sample of
     the past FORECAST_DAYS days."""
     since = int((now() - timedelta(days=FORECAST_DAYS)).timestamp())
-    samples = Sample.objects.filter(cluster=cluster, is_up=True, second__gte=since)
+    until = int(now().timestamp())
+    samples = Sample.objects.filter(cluster=cluster, is_up=True, second__range=(since, until))
     seconds = samples.order_by("second").values_list("second", flat=True)
     first_and_last = dict.fromkeys([*seconds[:1], *seconds.reverse()[:1]])  # without duplicates
     return [

@@ -11,17 +11,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from time import monotonic, time
 
-from django.core.management import call_command
+from django.conf import settings
+from django.contrib.sessions.models import Session
 from django.db import IntegrityError, connections
-from django.utils.timezone import localtime
+from django.utils import timezone
 
 from console.cluster_api.member_metrics import Reading, member_metrics
 from console.cluster_api.personal_credentials import monitored_clusters
 from console.models import Cluster, LeaderChange, Sample
-from console.monitoring.background import exclusive, lease
+from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
@@ -46,8 +47,15 @@ class SamplingTask:
         record_all(self._pool)
         if monotonic() - self._thinned_at > THIN_EVERY_SECONDS:
             thin(int(time()))
-            call_command("clearsessions")
+            _delete_expired_sessions()
             self._thinned_at = monotonic()
+
+
+def _delete_expired_sessions() -> None:
+    """Delete the sessions that have expired, or that a wrong clock would keep for too long."""
+    now = timezone.now()
+    latest = now + timedelta(seconds=settings.SESSION_COOKIE_AGE) + CLOCK_SKEW_MAX
+    Session.objects.exclude(expire_date__range=(now, latest)).delete()
 
 
 def recorder() -> Ticker:
@@ -76,6 +84,17 @@ def record_all(pool: ThreadPoolExecutor) -> None:
         if health is not None:
             with suppress(IntegrityError):  # the connection was removed meanwhile
                 record(cluster, health, second)
+            _delete_early_samples(cluster, second)
+
+
+def _delete_early_samples(cluster: Cluster, second: int) -> None:
+    """Delete the samples of the next minute that were stored before the sample of `second`.
+
+    They come from a clock that was ahead, and their low revisions would look like a restore. Later
+    samples stay for now, because it may be the present clock that is wrong."""
+    samples = cluster.samples.filter(grain_seconds=SAMPLE_SECONDS)
+    current = samples.filter(second=second).order_by("pk").values("pk")[:1]
+    samples.filter(second__range=(second + 1, second + 60), pk__lt=current).delete()
 
 
 def _read_health(cluster: Cluster) -> Health | None:
@@ -95,7 +114,7 @@ def record(cluster: Cluster, health: Health, second: int) -> None:
     if health.leader is None:
         return  # a change is recorded once a leader is known
     leader = health.leader.label
-    last = LeaderChange.objects.filter(cluster=cluster).first()
+    last = cluster.leader_changes.order_by("pk").last()
     if last is None or last.after != leader or last.term != health.term:
         LeaderChange.objects.get_or_create(
             cluster=cluster,
@@ -160,12 +179,12 @@ def leader_tenure(cluster: Cluster, health: Health, now: float | None = None) ->
     """
     if health.leader is None:
         return ""
-    change = LeaderChange.objects.filter(cluster=cluster).first()
+    change = cluster.leader_changes.order_by("pk").last()
     if change is None or change.after != health.leader.label or change.term != health.term:
         return ""
     seconds = (time() if now is None else now) - change.second
     if seconds < HOUR:
-        since = localtime(datetime.fromtimestamp(change.second, UTC))
+        since = timezone.localtime(datetime.fromtimestamp(change.second, UTC))
         return f"since {since:%H:%M %Z}" if change.before else ""
     length = f"{int(seconds // DAY)} d" if seconds >= DAY else f"{int(seconds // HOUR)} h"
     return f"for {length}" if change.before else f"for at least {length}"

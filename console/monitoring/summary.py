@@ -100,7 +100,8 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     ]
     polls = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
     verified = Snapshot.objects.filter(state=Snapshot.State.VERIFIED, cluster__in=clusters)
-    backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
+    taken = verified.filter(taken_at__lte=datetime.now(UTC))  # a wrong clock may date one ahead
+    backups = dict(taken.values_list("cluster").annotate(Max("taken_at")))
     writes = _write_rates(clusters)
     found = [
         Summary(

@@ -4,10 +4,11 @@ Keydeck's members record the time of each revision. Without such records, as wit
 uses its health samples, which contain the cluster's revision every ten seconds (recorder.py).
 Nothing is known between two samples, so the results are intervals.
 
-Two kinds of samples are ignored:
+Three kinds of samples are ignored:
 
 - Samples without a leader, because unreachable members may have had a higher revision.
-- Samples from before a restore, because a restored cluster reuses revision numbers."""
+- Samples from before a restore, because a restored cluster reuses revision numbers.
+- Samples in the future, because they come from a wrong clock."""
 
 from __future__ import annotations
 
@@ -17,6 +18,7 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from math import inf
+from time import monotonic, time
 
 from django.db.models import Count, F, Max, Min, Q
 from django.utils.timezone import localtime
@@ -48,15 +50,22 @@ class SampledRevisions:
         """A lower bound for the Raft index minus the revision. Each revision takes a log entry, so
         only a restore can reduce this difference."""
         self._read_until = 0
+        self._clock_offset = time() - monotonic()
 
     def update(self, cluster: Cluster) -> None:
-        """Add the samples since the last call."""
+        """Add the samples since the last call. If the clock was changed, read all samples again."""
         with self._lock:
+            clock_offset = time() - monotonic()
+            if abs(clock_offset - self._clock_offset) > FINE_SECONDS:
+                self._clear()
+                self._read_until = 0
+                self._clock_offset = clock_offset
             # The filter on `grain_seconds` excludes nothing, but lets the database use its index.
             samples = Sample.objects.filter(
                 cluster=cluster,
                 grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),
                 second__gt=self._read_until,
+                second__lte=int(time()),
             )
             # Combine the samples of all members into one row for each time. `members` holds only
             # the lowest and the highest member of a row, which are used to recognize the cluster.

@@ -53,7 +53,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     survivor = _most_up_to_date(survivors) if health.has_member_list else None
 
     verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
-    snapshots = list(verified.order_by("-taken_at"))
+    snapshots = list(verified.order_by("-pk"))  # not by time: the clock may have been wrong
     snapshot = snapshots[0] if snapshots else None
     spans = backup_state(cluster).spans
     periods = _newest_period_per_timeline(spans)

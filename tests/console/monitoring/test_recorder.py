@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from time import time
 
 import pytest
@@ -16,6 +17,7 @@ from console.domain.charts.series import TimeSpan
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring import recorder
 from console.monitoring.background import Lease
+from console.monitoring.past_samples import sizes_in_use
 from console.monitoring.recorder import leader_tenure, record, record_all
 from console.monitoring.thinning import (
     COARSE_KEPT_SECONDS,
@@ -121,7 +123,7 @@ def test_old_samples_are_merged_and_keep_their_worst_values(offline_cluster: Clu
 
 
 def test_sampling_task_deletes_expired_sessions(db) -> None:
-    for key, hours in (("expired", -1), ("valid", 1)):
+    for key, hours in (("expired", -1), ("valid", 1), ("from a wrong clock", 70_000)):
         Session.objects.create(session_key=key, expire_date=now() + timedelta(hours=hours))
     recorder.SamplingTask()()
     assert [session.session_key for session in Session.objects.all()] == ["valid"]
@@ -263,3 +265,36 @@ def test_process_without_the_lease_polls_the_health_too(offline_cluster, monkeyp
     monkeypatch.setattr(recorder, "lease", Lease())
     recorder.health_polls()._task()
     wait_until(lambda: recorder.sampler.latest(offline_cluster), 120, "the poll")
+
+
+@pytest.mark.parametrize(
+    ("clock", "kept"),
+    [
+        ([0, 3600, 3610, 10, 3590, 3600], [0, 10, 3590, 3600]),
+        ([0, 10, 20, 30, 10], [0, 10, 20, 30]),
+        ([0, 10, 20, -NOW], [0, 10, 20, -NOW]),
+    ],
+    ids=["an hour ahead", "behind", "in 1970"],
+)
+def test_only_samples_of_a_clock_that_was_ahead_are_deleted_when_their_time_comes(
+    offline_cluster: Cluster, monkeypatch, clock: list[int], kept: list[int]
+) -> None:
+    monkeypatch.setattr(recorder, "_read_health", lambda cluster: health(member(1)))
+    for second in clock:
+        monkeypatch.setattr(recorder, "time", partial(int, NOW + second))
+        record_all(InlineExecutor())
+    assert [sample.second - NOW for sample in Sample.objects.order_by("pk")] == kept
+
+
+def test_growth_forecast_ignores_samples_in_the_future(offline_cluster: Cluster) -> None:
+    present = int(time())
+    for second in (present - 100, present + 10**8, present - 10):
+        record(offline_cluster, health(member(1)), second)
+    times = [at.timestamp() for at, _ in sizes_in_use(offline_cluster)]
+    assert times == [present - 100, present - 10]
+
+
+def test_leader_change_in_the_future_does_not_hide_later_changes(offline_cluster: Cluster) -> None:
+    offline_cluster.leader_changes.create(second=NOW + 10**8, after="other", term=1)
+    record(offline_cluster, health(member(1)), NOW)
+    assert leader_tenure(offline_cluster, health(member(1)), NOW + 7200) == "for 2 h"

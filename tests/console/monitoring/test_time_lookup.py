@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from datetime import UTC, datetime
+from functools import partial
 from time import time
 from zoneinfo import ZoneInfo
 
@@ -89,6 +90,17 @@ def test_cached_samples_give_the_same_bounds_as_reading_all_samples_again(sample
                 assert cached.bounds(at(past)) == fresh.bounds(at(past))
             for written in range(1, revision + 2):
                 assert cached.interval(written) == fresh.interval(written)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_times_are_found_after_the_clock_was_ahead(sampled, monkeypatch, is_restarted) -> None:
+    for second, revision in ((0, 5), (10**8, 8), (20, 10), (30, 20), (40, 30)):
+        monkeypatch.setattr("console.monitoring.time_lookup.time", partial(int, START + second))
+        sample(sampled, second, revision)
+        sampled_revisions(sampled)
+    if is_restarted:
+        sampled.save()  # discards the cache
+    assert [moment(sampled, second).revision for second in (15, 35, 45)] == [5, 10, 20]
 
 
 def test_revision_of_a_thinned_sample_applies_only_from_its_end(sampled: Cluster) -> None:

@@ -13,10 +13,12 @@ from console.cluster_api import Reader
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import sampler
+from console.monitoring.summary import summaries
 from kvserver.admin.health.observer import certificate_end
 from kvserver.client import ClientConfig, Endpoint
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.clock import YEARS, clock_ahead
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import plain, select, states
 from tests.support.members.observations import health_of, silent
@@ -137,3 +139,13 @@ def test_recovery_opens_without_an_etcd_sign_in_and_warns_of_a_newer_backup(
     assert (page.status_code, users) == (200, ["monitor"])
     assert "higher-backup" in states(page) and "newest verified backup" in page.text
     assert browser.get(reverse("snapshots", args=[dead.slug])).status_code == 302
+
+
+def test_snapshot_from_the_future_is_not_shown_as_the_newest(dead: Cluster, monkeypatch) -> None:
+    for offset in (YEARS, timedelta(days=-3)):
+        with clock_ahead(offset):
+            newest = Snapshot.objects.create(cluster=dead, state=Snapshot.State.VERIFIED)
+    monkeypatch.setattr(Reader, "health", lambda reader: health_of([silent(1)]))
+    browser = browser_of(make_account("root"))
+    assert browser.get(reverse("recovery", args=[dead.slug])).context["backup"] == newest
+    assert [summary.backup_at for summary in summaries([dead])] == [newest.taken_at]
