@@ -228,10 +228,11 @@ def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
         _, before_last = last_due(schedule, now)
     except Refused as error:
         return str(error)
+    latest = utc(now + 60)  # a later time comes from a wrong clock, and would hide all failures
     statuses = [(backup.metadata.name, backup.status) for backup in backups if backup.status]
     for _, status in statuses:
         is_complete = status.get("phase") == COMPLETED
-        if is_complete and datetime.fromisoformat(status["completed"]) >= before_last:
+        if is_complete and before_last <= datetime.fromisoformat(status["completed"]) <= latest:
             return ""
     text = "No backup was completed in the last two periods of the schedule"
     if not statuses:

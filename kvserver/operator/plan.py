@@ -577,7 +577,8 @@ def replacement_reason(state: ClusterState, member: Member) -> str:
 
 def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str, float]:
     """Return the Unix time at which each lost voter was first seen to be lost, by member name.
-    `before` is the result for the previous observation."""
+    `before` is the result for the previous observation. If the clock was set back since then, the
+    delay counts from now."""
     if state.members is None:
         return before
     lost = (
@@ -585,7 +586,7 @@ def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str,
         for member in state.voters
         if not member.is_healthy and replacement_reason(state, member)
     )
-    return {name: before.get(name, state.now) for name in lost}
+    return {name: min(before.get(name, state.now), state.now) for name in lost}
 
 
 def _replace_lost(state: ClusterState) -> Step | None:

@@ -375,7 +375,7 @@ def _member_status(
         entry["dbSize"] = member.status.db_size_bytes
         entry["dbSizeInUse"] = member.status.db_in_use_bytes
     if not responds:
-        entry["unhealthySince"] = timestamp(since.get(name, state.now))
+        entry["unhealthySince"] = timestamp(min(since.get(name, state.now), state.now))
     if not (is_healthy and row.has_caught_up):
         if pod is None:
             entry["reason"] = "no pod" if instance and instance.has_data else VOLUME_GONE

@@ -291,6 +291,13 @@ def test_old_backups_are_explained_with_the_latest_failure() -> None:
     assert backups.backup_problem("0 * * * *", found, time.time()).endswith("0: no space")
 
 
+def test_backup_dated_in_the_future_does_not_hide_later_failures() -> None:
+    failed = {"phase": "Failed", "message": "no space"}
+    found = scheduled(failed, {"phase": "Completed", "completed": "1970-01-02T00:00:00Z"})
+    assert backups.backup_problem("0 * * * *", found, 86400 - 5) == ""
+    assert backups.backup_problem("0 * * * *", found, 2.5 * 3600).endswith("0: no space")
+
+
 def test_continuous_backup_follows_its_settings_and_reports_its_state() -> None:
     def message() -> str:
         return continuous_problem(api.objects, api.objects.find(EtcdCluster, "c"), time.time())

@@ -82,6 +82,16 @@ def test_lost_member_is_replaced_after_a_waiting_period(
     assert lost not in world.cluster.members
 
 
+def test_lost_member_is_replaced_although_the_clock_was_ahead_when_it_was_lost() -> None:
+    world = settled()
+    lost = list(world.cluster.members)[1]
+    world.lose_volume(lost)
+    world.lost_since = {lost: world.now + 10**8}
+    assert isinstance(world.tick(), Wait)
+    settle(world)
+    assert lost not in world.cluster.members
+
+
 def test_member_that_keeps_crashing_is_reported_but_not_replaced() -> None:
     world = settled()
     world.kill_container(next(iter(world.pods)), inf)

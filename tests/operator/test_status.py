@@ -220,6 +220,17 @@ def test_status_without_a_quorum_shows_no_healthy_member_and_how_to_recover() ->
     assert "spec.recovery.outage to outage-1" in status["QuorumLost"]["message"]
 
 
+def test_member_that_became_unhealthy_in_the_future_is_unhealthy_from_now() -> None:
+    state = observed([pod(UNREADY)] * 3)
+    health = diagnose_pods(SPEC, SILENT, ())
+    status = LISTED
+    for now in (10**8, 1000, 2000):
+        status = new_status(
+            SPEC, 1, status, replace(state, now=now), health, None, {}, plan(state), None
+        )
+    assert {member["unhealthySince"] for member in status["members"]} == {timestamp(1000)}
+
+
 def test_status_without_a_quorum_says_which_volumes_are_gone() -> None:
     """That decides between waiting and recovering."""
     state = observed([pod(UNREADY)] * 3)
