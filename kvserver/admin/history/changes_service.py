@@ -6,8 +6,11 @@ called an "author": it has the user, the client's address, the kind of request a
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 from kvserver.admin.fan_out import EndpointResult
@@ -19,6 +22,9 @@ EMPTY_REVISION = 1
 """The revision of a cluster before its first change."""
 SAMPLES = 500
 """Into how many parts one step of a search divides a range of revisions."""
+STEPS_MAX = 10
+"""Limits a search among many contradictory times. A billion revisions normally take four steps."""
+CLOCK_SKEW_SECONDS_MAX = 5
 
 
 class AdjacentChanges(NamedTuple):
@@ -27,7 +33,7 @@ class AdjacentChanges(NamedTuple):
 
     before: changes_pb2.Author | None
     unknown: range
-    """The revisions between `before` and `after`, for which no time was found."""
+    """The revisions between `before` and `after`, whose times are missing or uncertain."""
     after: changes_pb2.Author | None
 
     @property
@@ -88,21 +94,81 @@ def changes_around(
     read: Callable[[Iterable[int]], Mapping[int, changes_pb2.Author]],
 ) -> AdjacentChanges:
     """Find the last of `revisions` that was recorded before a Unix time, and the next recorded one.
-    `read` returns records by revision. Their times are whole seconds of the members' clocks."""
-    before = after = None
-    while revisions:
-        authors = read(_samples(revisions))
-        dated = [author for _, author in sorted(authors.items()) if author.time]
-        if not dated:
+    `read` returns records by revision. Their times are whole seconds of the members' clocks.
+
+    A clock may have been wrong, so only the times that agree with the majority are used. Revisions
+    for which these times contradict each other are reported as unknown."""
+    authors: dict[int, changes_pb2.Author] = {}
+    asked: set[int] = set()
+    wanted = _samples(revisions)
+    found = AdjacentChanges(None, revisions, None)
+    for _ in range(STEPS_MAX):
+        if not wanted:
             break
-        for author in reversed(dated):
-            if author.time < wall_seconds:
-                before = author
-                revisions = range(author.revision + 1, revisions.stop)
-                break
-            after = author
-            revisions = range(revisions.start, author.revision)
-    return AdjacentChanges(before, revisions, after)
+        authors.update(read(wanted))
+        asked |= wanted
+        dated = _in_order([author for _, author in sorted(authors.items()) if author.time])
+        # Both lists begin with the record that is furthest from the time.
+        earlier = list(takewhile(lambda author: author.time < wall_seconds, dated))
+        later = list(takewhile(lambda author: author.time >= wall_seconds, reversed(dated)))
+        unknown = _between(earlier, later, revisions)
+        before = earlier[-1] if earlier else None
+        after = later[-1] if later else None
+        found = AdjacentChanges(before, unknown, after)
+        # Also look past `before` and `after`: only their neighbours can show a wrong time.
+        surroundings = _between(earlier[:-1], later[:-1], revisions)
+        wanted = (_samples(unknown) | _samples(surroundings)) - asked
+    return found
+
+
+def _between(
+    earlier: list[changes_pb2.Author], later: list[changes_pb2.Author], revisions: range
+) -> range:
+    """Return the part of `revisions` between the last records of two lists."""
+    start = earlier[-1].revision + 1 if earlier else revisions.start
+    stop = later[-1].revision if later else revisions.stop
+    return range(start, stop)
+
+
+def _in_order(authors: list[changes_pb2.Author]) -> list[changes_pb2.Author]:
+    """Drop the records whose times contradict the majority. `authors` is sorted by revision.
+
+    The majority is the longest subsequence in which the time never decreases. If there are several,
+    a time is trusted only where they agree. A record close to the last trusted time also stays,
+    because the members' clocks differ a little."""
+    positions = _subsequence_lengths(author.time for author in authors)
+    remaining = _subsequence_lengths(-author.time for author in reversed(authors))[::-1]
+    longest = max(positions, default=0)
+    candidates = defaultdict(list)  # for each position in a longest subsequence
+    for author, position, count in zip(authors, positions, remaining, strict=True):
+        if position + count - 1 == longest:
+            candidates[position].append(author)
+    # At one position, a later revision always has an earlier time.
+    trusted = {
+        author.revision
+        for rivals in candidates.values()
+        if rivals[0].time - rivals[-1].time <= CLOCK_SKEW_SECONDS_MAX
+        for author in rivals
+    }
+    kept = []
+    trusted_time = 0
+    for author in authors:
+        if author.revision in trusted:
+            trusted_time = author.time
+        if trusted_time and abs(author.time - trusted_time) <= CLOCK_SKEW_SECONDS_MAX:
+            kept.append(author)
+    return kept
+
+
+def _subsequence_lengths(numbers: Iterable[int]) -> list[int]:
+    """For each number, return the length of the longest non-decreasing subsequence that it ends."""
+    lowest_ends: list[int] = []  # for each length
+    lengths = []
+    for number in numbers:
+        position = bisect_right(lowest_ends, number)
+        lowest_ends[position : position + 1] = [number]
+        lengths.append(position + 1)
+    return lengths
 
 
 def _samples(revisions: range) -> set[int]:

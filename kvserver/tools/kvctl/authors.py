@@ -76,8 +76,8 @@ def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
         return around.revision
     oldest = f"; the oldest is {_describe_change(around.after)}" if around.after else ""
     raise CommandFailed(
-        f"the members have no record of a change before {format_time(moment, None)}{oldest}. "
-        "Choose a later time or a revision, or read a continuous backup with --backup"
+        f"the members have no reliable record of a change before {format_time(moment, None)}"
+        f"{oldest}. Choose a later time or a revision, or read a continuous backup with --backup"
     )
 
 
@@ -116,8 +116,8 @@ def _describe_change(change: changes_pb2.Author) -> str:
 
 def _describe_missing_times(revisions: range) -> str:
     if len(revisions) == 1:
-        return f"revision {revisions[0]} has no recorded time"
-    return f"revisions {revisions[0]} to {revisions[-1]} have no recorded time"
+        return f"revision {revisions[0]} has a missing or uncertain time"
+    return f"revisions {revisions[0]} to {revisions[-1]} have missing or uncertain times"
 
 
 def _print_note(text: str) -> None:

@@ -12,6 +12,8 @@ from kvserver.admin.history.changes_service import AdjacentChanges, changes_arou
 from kvserver.proto.changes_pb2 import Author
 
 READS_MAX = 12
+START = 1_800_000_000
+WRONG_TIMES = [60, START - 3600, START + 10**9]
 
 
 def search(seconds: float, revisions: range, time_of: Callable[[int], int]) -> AdjacentChanges:
@@ -26,10 +28,11 @@ def search(seconds: float, revisions: range, time_of: Callable[[int], int]) -> A
     return changes_around(seconds, revisions, read)
 
 
-@given(st.lists(st.integers(0, 9)), st.integers(1, 10))
-def test_newest_earlier_change_is_chosen_despite_gaps_and_wrong_clocks(
-    times: list[int], seconds: int
+@given(st.lists(st.tuples(st.integers(1, 9), st.booleans())), st.integers(1, 10))
+def test_newest_earlier_change_is_chosen_despite_gaps(
+    changes: list[tuple[int, bool]], seconds: int
 ) -> None:
+    times = [time if is_recorded else 0 for time, is_recorded in sorted(changes)]
     found = search(seconds, range(len(times)), times.__getitem__)
     before = max((n for n, time in enumerate(times) if 0 < time < seconds), default=-1)
     after = min((n for n, time in enumerate(times) if time and n > before), default=len(times))
@@ -43,3 +46,58 @@ def test_long_history_whose_old_records_are_gone_takes_few_reads(recorded: int) 
     wanted = end - recorded + 17
     found = search(wanted + 0.5, range(2, end), lambda n: n if n >= end - recorded else 0)
     assert found.before and found.before.revision == wanted and not found.unknown
+
+
+@pytest.mark.parametrize("wrong_time", WRONG_TIMES)
+@pytest.mark.parametrize("wrong", range(2, 12))
+def test_wrongly_dated_write_affects_only_the_times_next_to_it(wrong: int, wrong_time: int) -> None:
+    def time_of(revision: int) -> int:
+        return wrong_time if revision == wrong else START + 100 * revision
+
+    for current in range(13):
+        found = search(START + 100 * current + 50, range(14), time_of)
+        if wrong in (current, current + 1):
+            assert found.unknown == range(wrong, wrong + 1)
+        else:
+            assert (found.revision, found.latest) == (current, current)
+
+
+@pytest.mark.parametrize("error", [-START + 1, -1500, 1500, 10**9])
+@pytest.mark.parametrize("wrong", [500_000, 502_000, 999_999])
+def test_wrong_time_in_a_sample_of_a_long_history_is_ignored(wrong: int, error: int) -> None:
+    """The first step reads every 2,000th revision, so an error of 1,500 s fits their order."""
+    found = search(START + 501_000.5, range(10**6), lambda n: START + n + error * (n == wrong))
+    assert (found.revision, found.latest) == (501_000, 501_000)
+
+
+@pytest.mark.parametrize(
+    ("times", "seconds", "unknown"),
+    [
+        ([50, 100, 200, 1, 1, 300, 400], 250, range(3, 5)),
+        ([100, 1, 300], 250, range(2)),
+        ([100, 200, 300, 1, 1, 400], 250, range(2, 2)),
+        ([100, 200, 1], 250, range(2, 3)),
+        ([100, 300, 200, 400], 250, range(1, 3)),
+        ([300, 1], 250, range(2)),
+        ([10, 101, 101, 100, 300], 250, range(4, 4)),
+    ],
+    ids=[
+        "at the time",
+        "tie",
+        "after the time",
+        "newest wrong",
+        "swapped",
+        "no majority",
+        "clocks differ by a second",
+    ],
+)
+def test_only_revisions_with_contradictory_times_are_uncertain(
+    times: list[int], seconds: int, unknown: range
+) -> None:
+    found = search(seconds, range(len(times)), times.__getitem__).unknown
+    assert (found.start, found.stop) == (unknown.start, unknown.stop)
+
+
+def test_write_dated_like_an_earlier_write_of_a_busy_cluster_is_ignored() -> None:
+    found = search(START + 50.5, range(100), lambda n: START + (20 if n == 80 else n))
+    assert (found.revision, found.latest) == (50, 50)

@@ -73,9 +73,9 @@ def test_time_without_records_is_refused_by_get_and_hides_nothing_from_log() -> 
         flags = (f"--endpoints={member.endpoint}", "--command-timeout=60s")
         call(*flags, "put", "a", "1")
         result = call(*flags, "get", "a", "--at=now")
-        assert result.code == 1 and "no record of a change before" in result.err
+        assert result.code == 1 and "no reliable record of a change before" in result.err
         result = call(*flags, "log", "--since=1h")
-        assert result.out.startswith("2 ") and "revision 2 has no recorded time" in result.err
+        assert result.out.startswith("2 ") and "2 has a missing or uncertain time" in result.err
 
 
 def test_blame_shows_the_author_of_each_change(done: Done) -> None:
