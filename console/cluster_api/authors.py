@@ -15,7 +15,7 @@ from functools import partial
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
 from kvserver.admin.fan_out import fan_out
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 from kvserver.admin.history.changes_service import AdjacentChanges, best_authors, find_revision
 from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code

@@ -17,9 +17,9 @@ from console.cluster_api.writer import Writer
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.admin.fan_out import EndpointResult, fan_out
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member, MemberStatus
 from kvserver.admin.health.metrics import DEFRAGMENTED, read_metrics
+from kvserver.admin.health.model import Health
 from kvserver.admin.health.observer import status_of
 from kvserver.client import CallFailed, Endpoint
 from kvserver.client.stubs import MethodSelector

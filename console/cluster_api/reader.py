@@ -33,9 +33,10 @@ from console.domain.history.versions import KeyVersions
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
-from kvserver.admin.health.diagnosis import Finding, Health, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import QUOTA, read_member_metrics
+from kvserver.admin.health.model import Finding, Health
 from kvserver.admin.health.revision_check import check_revisions
 from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.admin.history.replay import compact_revision

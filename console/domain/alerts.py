@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from console.domain.cluster.verdict import LINKS, MEMBERS
-from kvserver.admin.health.diagnosis import Health, Severity
+from kvserver.admin.health.model import Health, Severity
 
 CHECKS_MIN = 3
 """By default, an alert fires after this many checks have found its problem. It is resolved after

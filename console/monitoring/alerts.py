@@ -49,7 +49,7 @@ from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, stalled_tas
 from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
 from console.monitoring.ticker import Ticker
-from kvserver.admin.health.diagnosis import Severity
+from kvserver.admin.health.model import Severity
 
 CHECK_SECONDS = 10.0
 BACKUP_CHECK_SECONDS = 30.0

@@ -26,7 +26,7 @@ from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0

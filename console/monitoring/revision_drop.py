@@ -5,7 +5,7 @@ can't show a decrease, so each poll is compared with the earlier polls."""
 
 from __future__ import annotations
 
-from kvserver.admin.health.diagnosis import Finding, Health, Severity
+from kvserver.admin.health.model import Finding, Health, Severity
 from kvserver.admin.history.restores import was_restored
 
 SHOWN_SECONDS = 3600

@@ -16,8 +16,8 @@ from datetime import UTC, datetime, timedelta
 from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
 from console.monitoring.revision_drop import RevisionDrop
-from kvserver.admin.health.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.health.facts import Member, Server
+from kvserver.admin.health.model import Finding, Health, Severity, State
 from kvserver.admin.health.revision_check import has_revision_gap
 from kvserver.admin.health.second_cluster import with_second_cluster
 

@@ -21,8 +21,8 @@ from console.models import Cluster, ContinuousBackup, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_SECONDS
-from kvserver.admin.health.diagnosis import Health, Severity
 from kvserver.admin.health.facts import MemberStatus
+from kvserver.admin.health.model import Health, Severity
 
 WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600

@@ -26,7 +26,7 @@ from django.utils.timezone import localtime
 from console.cluster_api.authors import recorded_revision
 from console.models import Cluster, Sample
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 from kvserver.admin.history.restores import was_restored
 
 SAMPLE_AGE_SECONDS_MAX = 3

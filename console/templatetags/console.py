@@ -38,8 +38,8 @@ from console.web.forms import Form
 from console.web.help import guide_url
 from console.web.icons import PATHS
 from kvserver import guides
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Server
+from kvserver.admin.health.model import Health
 from kvserver.admin.values.value_diff import HIDDEN_CHANGE, Difference
 from kvserver.client.key_ranges import KeyRange
 

@@ -14,7 +14,8 @@ from typing import Any
 
 from kvserver import errors
 from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.health.diagnosis import Health, diagnose
+from kvserver.admin.health.diagnosis import diagnose
+from kvserver.admin.health.model import Health
 from kvserver.admin.health.observer import Observer
 from kvserver.client import CallFailed, Client, Compare, Put
 from kvserver.machine.addresses import address_in, described

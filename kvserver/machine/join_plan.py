@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.membership_plan import Plan, plan_add, plan_remove
+from kvserver.admin.health.model import Health, MemberHealth
 from kvserver.machine.addresses import address_of, described, peer_url
 from kvserver.machine.steps import NotYet
 from kvserver.tools.cli.arguments import CommandFailed

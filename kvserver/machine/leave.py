@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.doctor_checks import examine_links
 from kvserver.admin.health.membership_plan import plan_remove, removal_warning
+from kvserver.admin.health.model import Health, MemberHealth
 from kvserver.client import Client
 from kvserver.machine import services
 from kvserver.machine.addresses import address_of, described

@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from kvserver.admin.health.diagnosis import quorum
+from kvserver.admin.health.model import quorum
 from kvserver.backup import Catalog, time_text
 from kvserver.errors import BackupError
 from kvserver.machine import backups, checks, founding, services

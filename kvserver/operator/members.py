@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
-from kvserver.admin.health.diagnosis import Health, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
 from kvserver.admin.health.metrics import read_metrics
+from kvserver.admin.health.model import Health
 from kvserver.admin.health.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES

@@ -14,8 +14,8 @@ from typing import Any
 
 from lightkube.resources.core_v1 import Pod
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Observation
+from kvserver.admin.health.model import Health, MemberHealth
 from kvserver.client import CallFailed, Endpoint
 from kvserver.operator import manifests, root_password
 from kvserver.operator.images import ImageCheck

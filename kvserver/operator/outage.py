@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 
 QUORUM_LOST_SECONDS = 30.0
 """How long a quorum must be missing before it counts as lost, to allow for pod restarts."""

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from kvserver.admin.health.diagnosis import quorum
+from kvserver.admin.health.model import quorum
 from kvserver.operator.manifests import RETIRED
 from kvserver.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member, Pod
 from kvserver.operator.steps import (

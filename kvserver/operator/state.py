@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvserver.admin.health.diagnosis import quorum
+from kvserver.admin.health.model import quorum
 
 SEVERAL_IMAGES = "*"
 """The value of `Instance.image` during an image change, until the member is ready again. Meanwhile,

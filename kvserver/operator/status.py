@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth, Severity
 from kvserver.admin.health.facts import Cause, Member
+from kvserver.admin.health.model import Health, MemberHealth, Severity
 from kvserver.observability.logs import seconds_of
 from kvserver.operator.manifests import CLUSTER, RETIRED, Manifest
 from kvserver.operator.members import Report, name_of

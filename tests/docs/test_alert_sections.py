@@ -10,7 +10,8 @@ import yaml
 
 from console.domain.alerts import BACKUP_KINDS
 from kvserver import guides
-from kvserver.admin.health.diagnosis import NO_STATUS_FINDINGS, SLOW_SECONDS
+from kvserver.admin.health.latency_checks import SLOW_SECONDS
+from kvserver.admin.health.member_checks import NO_STATUS_FINDINGS
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 

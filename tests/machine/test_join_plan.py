@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Health
 from kvserver.machine.join_plan import Candidate, plan_join
 from kvserver.tools.cli.arguments import CommandFailed
 from tests.support.members.observations import health_of, responding, silent

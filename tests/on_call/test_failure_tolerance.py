@@ -19,8 +19,9 @@ import grpc
 import pytest
 
 from console.cluster_api.member_metrics import MemberMetrics
-from kvserver.admin.health.diagnosis import Health, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.doctor_checks import examine
+from kvserver.admin.health.model import Health
 from kvserver.admin.health.observer import Observer
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX, SLOW_SECONDS
+from kvserver.admin.health.latency_checks import SLOW_SECONDS
+from kvserver.admin.health.storage_checks import QUOTA_SHARE_MAX
 from kvserver.limits import PEER_PROBE_FAILURES_WARN
 from tests.on_call.deployment import RULES
 from tests.support.programs.tools import system_program

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from kvserver.admin.health.diagnosis import quorum
+from kvserver.admin.health.model import quorum
 from kvserver.operator.plan import plan
 from kvserver.operator.steps import Step
 from tests.operator.world import BAD_SETTINGS, MISSING, PROGRAMS, REFUSING_SETTINGS, World

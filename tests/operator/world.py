@@ -14,8 +14,9 @@ from functools import cache
 from math import inf
 
 from kvserver.admin.health import facts
-from kvserver.admin.health.diagnosis import diagnose, quorum
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Cause, Observation
+from kvserver.admin.health.model import quorum
 from kvserver.operator import steps
 from kvserver.operator.images import evaluate_image
 from kvserver.operator.outage import Outage, shows_no_quorum

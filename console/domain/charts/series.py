@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from statistics import linear_regression
 
-from kvserver.admin.health.diagnosis import Finding, Severity
+from kvserver.admin.health.model import Finding, Severity
 from kvserver.admin.history.restores import was_restored
 
 Point = tuple[int, float | None]

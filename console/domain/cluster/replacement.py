@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.membership_plan import plan_promote
+from kvserver.admin.health.model import Health, MemberHealth
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from kvserver.admin.health.diagnosis import Health, Severity
+from kvserver.admin.health.model import Health, Severity
 
 FREE_SPACE = ("Free up space…", "maintenance")
 MEMBERS = ("View members", "overview")

@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth, State
 from kvserver.admin.health.facts import Member, MemberStatus
 from kvserver.admin.health.links import connected_count
+from kvserver.admin.health.model import Health, MemberHealth, State
 
 
 @dataclass(frozen=True, slots=True)

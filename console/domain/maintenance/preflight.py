@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from console.domain.byte_size import bytesize
 from console.domain.maintenance.plan import MemberHash, verdict
-from kvserver.admin.health.diagnosis import Health, MemberHealth
+from kvserver.admin.health.model import Health, MemberHealth
 
 SPACE_SHARE_MAX = 0.95
 """The share of the quota above which the next writes would raise NOSPACE again."""

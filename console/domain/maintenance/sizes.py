@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.reclaim import obsolete_bytes, record_bytes
 from console.domain.records import Event, Key
-from kvserver.admin.health.diagnosis import check_database, is_defragmenting_enough
+from kvserver.admin.health.storage_checks import check_database, is_defragmenting_enough
 
 HISTORY_SHARE = 0.3
 """The history is reported if old versions take more than this share of all stored data."""

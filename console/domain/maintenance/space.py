@@ -18,8 +18,8 @@ from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.preflight import SPACE_SHARE_MAX
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.sizes import Segment, bar
-from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX, is_defragmenting_enough
 from kvserver.admin.health.facts import MemberStatus
+from kvserver.admin.health.storage_checks import QUOTA_SHARE_MAX, is_defragmenting_enough
 
 TARGET_SHARE = 0.5
 """The share of the quota that a proposed compaction leaves in use. If the current values are large,

@@ -27,8 +27,8 @@ from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
 from kvserver import backup
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Health
 from kvserver.errors import BackupError
 
 SCHEDULE = "schedule"

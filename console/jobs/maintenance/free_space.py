@@ -30,8 +30,8 @@ from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import AuditRow, Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
 from console.monitoring.sampler import sampler
-from kvserver.admin.health.diagnosis import Alarm, Health
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Alarm, Health
 
 COMPACT = "compact"
 DISARM = "disarm"

@@ -25,7 +25,7 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
 from console.jobs.worker import JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, PrefixSize
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 
 KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000

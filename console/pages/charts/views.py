@@ -37,7 +37,8 @@ from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import FREE_SHARE_MAX, QUOTA_SHARE_MAX, SLOW_SECONDS
+from kvserver.admin.health.latency_checks import SLOW_SECONDS
+from kvserver.admin.health.storage_checks import FREE_SHARE_MAX, QUOTA_SHARE_MAX
 
 SPANS = {
     "1h": ("1 hour", 3600),

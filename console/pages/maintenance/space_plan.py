@@ -28,8 +28,8 @@ from console.monitoring.sampler import Poll, sampler
 from console.web.access import ConsoleRequest
 from console.web.forms import Form, RevisionField
 from console.web.visibility import visible_jobs
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Health, MemberHealth
 
 MEASUREMENT_AGE_MAX = timedelta(hours=1)
 

@@ -22,7 +22,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 from console.web.visibility import sees_all_results, visible_jobs
-from kvserver.admin.health.diagnosis import Alarm
+from kvserver.admin.health.model import Alarm
 
 JOBS_SHOWN = 8
 

@@ -24,7 +24,7 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import attempt, plain
 from console.web.forms import Form
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import Alarm, Health
+from kvserver.admin.health.model import Alarm, Health
 
 
 class DisarmForm(Form):

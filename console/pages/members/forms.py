@@ -14,9 +14,9 @@ from console.web.access import ConsoleRequest
 from console.web.errors import plain
 from console.web.forms import CodeInput, Form
 from console.web.redirects import next_path
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.membership_plan import bad_peer_urls
+from kvserver.admin.health.model import Health, MemberHealth
 
 
 class PeerUrlsField(forms.CharField):

@@ -20,9 +20,9 @@ from console.pages.members.managed import unless_from_init, unless_managed
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.membership_plan import start_flags
+from kvserver.admin.health.model import Health, MemberHealth
 
 PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
 

@@ -25,7 +25,6 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.forms import Form
 from console.web.key_urls import query_url
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.membership_plan import (
     Plan,
     plan_add,
@@ -34,6 +33,7 @@ from kvserver.admin.health.membership_plan import (
     plan_remove,
     plan_update,
 )
+from kvserver.admin.health.model import Health, MemberHealth
 
 CHECK_FAILED = "A check failed, so nothing was changed."
 OUTCOME_UNKNOWN = (

@@ -13,9 +13,9 @@ from console.pages.members import forms
 from console.pages.overview.context import member_row
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import Metrics
+from kvserver.admin.health.model import Health, MemberHealth
 
 
 @allow(Role.VIEWER)

@@ -26,8 +26,8 @@ from console.pages.members.views import PROGRAMS
 from console.pages.overview.context import member_row
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import MemberHealth
 from kvserver.admin.health.facts import Member, Server
+from kvserver.admin.health.model import MemberHealth
 from kvserver.backup import Period, time_text
 from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 

@@ -11,8 +11,9 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll
 from console.monitoring.summary import verdict_of
-from kvserver.admin.health.diagnosis import SLOW_WRITE_FINDINGS, Finding, MemberHealth, State
 from kvserver.admin.health.facts import Server
+from kvserver.admin.health.latency_checks import SLOW_WRITE_FINDINGS
+from kvserver.admin.health.model import Finding, MemberHealth, State
 
 INCIDENTS_SHOWN = 5
 

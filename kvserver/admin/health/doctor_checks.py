@@ -26,8 +26,9 @@ from kvserver.admin.health.activity import (
     with_links_and_disks,
     with_metrics,
 )
-from kvserver.admin.health.diagnosis import SLOW_WRITE_FINDINGS, Finding, Health, Severity, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.latency_checks import SLOW_WRITE_FINDINGS
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     COMMIT_AGE,
@@ -42,6 +43,7 @@ from kvserver.admin.health.metrics import (
     Metrics,
     read_member_metrics,
 )
+from kvserver.admin.health.model import Finding, Health, Severity
 from kvserver.admin.health.observer import REPEAT_SECONDS, Observer, certificate_end
 from kvserver.admin.health.unfinished_work import (
     FORCED,

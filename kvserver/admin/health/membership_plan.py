@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from kvserver.admin.health.diagnosis import Health, MemberHealth, State, dependable_count, quorum
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.links import connected_count, cut_links
+from kvserver.admin.health.model import Health, MemberHealth, State, dependable_count, quorum
 
 IN_SYNC_PERCENT = 90
 """The share of the leader's log that a learner needs to be promoted (spec/cluster.md §3.4)."""

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import pairwise, permutations
 
-from kvserver.admin.health.diagnosis import DIFFERENT_DATA_ADVICE, Finding, Health, Severity
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Finding, Health, Severity
+from kvserver.admin.health.storage_checks import DIFFERENT_DATA_ADVICE
 from kvserver.client import CallFailed, Client
 
 

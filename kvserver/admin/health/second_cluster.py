@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from kvserver import guides
 from kvserver.admin.fan_out import fan_out
-from kvserver.admin.health.diagnosis import Finding, Health, Severity
+from kvserver.admin.health.model import Finding, Health, Severity
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from kvserver.admin.health.diagnosis import Finding, Health, Severity
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import Metrics
+from kvserver.admin.health.model import Finding, Health, Severity
 from kvserver.admin.health.observer import LOCAL_HOSTS
 from kvserver.platform.url_resolution import resolve_host, resolved_url
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from kvserver import guides
-from kvserver.admin.health.diagnosis import Finding, Severity
+from kvserver.admin.health.model import Finding, Severity
 from kvserver.admin.health.revision_check import check_key_counts, check_revisions
 from kvserver.admin.health.second_cluster import find_second_cluster, with_second_cluster
 from kvserver.client import CallFailed, ClientConfig

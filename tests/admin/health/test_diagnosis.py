@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvserver.admin.health.diagnosis import DAY_SECONDS, Health, Severity, State, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Cause, Member, Observation, Server
+from kvserver.admin.health.model import DAY_SECONDS, Health, Severity, State
 from tests.support.members.observations import health_of, responding, silent
 
 M1, M2, M3 = (responding(number) for number in (1, 2, 3))

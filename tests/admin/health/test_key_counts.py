@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 from kvserver.admin.health.revision_check import check_key_counts
 from kvserver.client import Client
 from tests.support.members.clusters import running_cluster

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.admin.health import diagnosis, doctor_checks
-from kvserver.admin.health.diagnosis import Finding, Health
+from kvserver.admin.health import doctor_checks, latency_checks
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Finding, Health
 from kvserver.client import Client
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
@@ -88,7 +88,7 @@ async def test_disks_are_not_called_fast_without_a_finished_commit(
         return read(*arguments)
 
     monkeypatch.setattr(doctor_checks, "read_member_metrics", put_and_read)
-    monkeypatch.setitem(diagnosis.SLOW_SECONDS, "fsync", 60)  # the test machine may be busy
+    monkeypatch.setitem(latency_checks.SLOW_SECONDS, "fsync", 60)  # the test machine may be busy
     async with in_process.running(tmp_path, backend_batch_interval=3600.0) as member:
         with Client(f"http://{member.address}") as client:
             health = await examine(member)

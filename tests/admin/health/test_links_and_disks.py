@@ -8,9 +8,10 @@ from itertools import combinations
 import pytest
 
 from kvserver.admin.health.activity import with_links_and_disks
-from kvserver.admin.health.diagnosis import Severity, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member, Observation
 from kvserver.admin.health.membership_plan import plan_promote, plan_remove
+from kvserver.admin.health.model import Severity
 from tests.support.members.observations import health_of, link_metrics, responding, silent
 
 

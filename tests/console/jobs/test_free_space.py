@@ -22,8 +22,8 @@ from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.monitoring.sampler import Poll
 from console.pages.maintenance.job_context import job_context
 from console.pages.maintenance.space_plan import Usage
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.health.model import Health
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import numbers, states, toast
 from tests.support.members.observations import health_of

@@ -9,7 +9,7 @@ import pytest
 from console.models import Cluster
 from console.monitoring.revision_drop import SHOWN_SECONDS, RevisionDrop
 from console.monitoring.sampler import Sampler
-from kvserver.admin.health.diagnosis import Health, Severity
+from kvserver.admin.health.model import Health, Severity
 from tests.support.members.observations import health_of, responding, silent
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.health.model import Health
 from tests.support.members.observations import health_of
 
 

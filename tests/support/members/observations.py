@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from kvserver.admin.health.diagnosis import Health, diagnose, quorum
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
 from kvserver.admin.health.metrics import Metrics
+from kvserver.admin.health.model import Health, quorum
 
 STATUS = MemberStatus("3.7.1", 1000, 900, 0, 1, 4, 100, 100, 50, False, ())
 

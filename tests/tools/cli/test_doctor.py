@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from kvserver.admin.health import metrics, observer
-from kvserver.admin.health.diagnosis import SLOW_SECONDS
 from kvserver.admin.health.doctor_checks import (
     AUTO_COMPACTION,
     COMPACTED,
@@ -21,6 +20,7 @@ from kvserver.admin.health.doctor_checks import (
     usual_round_trip_seconds,
 )
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.latency_checks import SLOW_SECONDS
 from kvserver.admin.health.metrics import LATENCIES, Metrics
 from kvserver.backup import delete_timeline, open_target
 from kvserver.client import Client

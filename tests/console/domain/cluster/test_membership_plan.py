@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from console.domain.cluster.replacement import follow
-from kvserver.admin.health.diagnosis import Health, MemberHealth, diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member, Observation
 from kvserver.admin.health.membership_plan import (
     Quorum,
@@ -19,6 +19,7 @@ from kvserver.admin.health.membership_plan import (
     plan_update,
     start_flags,
 )
+from kvserver.admin.health.model import Health, MemberHealth
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers
 from tests.support.members.observations import responding, silent

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from console.domain.cluster.verdict import verdict_for
-from kvserver.admin.health.diagnosis import Severity
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.model import Severity
 from tests.support.members.observations import health_of, responding, silent
 
 FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))

@@ -42,7 +42,7 @@ from console.monitoring.alerts import check_backups, check_clusters, check_conso
 from console.monitoring.deliveries import Dispatcher, attempt, due_messages, queue_messages
 from console.monitoring.sampler import Poll, sampler
 from console.pages.alerts.forms import DURATIONS
-from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.model import Health
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.clock import YEARS, clock_ahead
 from tests.console.support.pages import errors, select, states, texts

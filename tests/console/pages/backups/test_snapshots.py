@@ -567,7 +567,7 @@ def test_missing_snapshot_file_is_reported_and_cannot_be_downloaded(
 
 
 def test_pages_recommend_no_member_while_the_data_differs(cluster, olga, monkeypatch) -> None:
-    monkeypatch.setattr("kvserver.admin.health.diagnosis.Health.is_corrupt", True)
+    monkeypatch.setattr("kvserver.admin.health.model.Health.is_corrupt", True)
     browser = browser_of(olga)
     page = browser.get(reverse("snapshots", args=["one"])).content.decode()
     assert '<option value="">Choose a member' in page and "disabled>Save" not in page

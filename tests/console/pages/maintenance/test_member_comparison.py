@@ -28,8 +28,8 @@ from console.jobs.backups import snapshot_job
 from console.jobs.worker import Stopped
 from console.models import Cluster
 from kvserver.admin.fan_out import EndpointResult
-from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.health.model import Health
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache

@@ -13,7 +13,7 @@ from console.cluster_api import Reader, member_metrics
 from console.cluster_api.client_pool import clients
 from console.domain.alerts import cluster_problems
 from console.monitoring.recorder import record
-from kvserver.admin.health import diagnosis
+from kvserver.admin.health import latency_checks
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, states, text_of, texts
 from tests.support.members.clusters import cluster_of, running_cluster
@@ -107,7 +107,7 @@ def test_overview_names_the_member_whose_commit_hangs(
         members.start()
         cluster.endpoints = server.client_url
         cluster.save()
-        monkeypatch.setattr(diagnosis, "HANGING_COMMIT_SECONDS", 0.5)
+        monkeypatch.setattr(latency_checks, "HANGING_COMMIT_SECONDS", 0.5)
         wait_until(lambda: Reader(cluster).health().has_finding("commit-hangs"), 60, "a warning")
         page = as_viewer.get(reverse("overview", args=["one"]))
         assert f"A database commit of {server.name}" in text_of(page, "#verdict")

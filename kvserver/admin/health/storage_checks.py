@@ -1,0 +1,139 @@
+"""Reports alarms, and databases or disks that are almost full."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from kvserver.admin.health.facts import Member, MemberStatus, Observation
+from kvserver.admin.health.model import DAY_SECONDS, Alarm, Finding, MemberHealth, Severity
+from kvserver.platform.clock import utc
+
+QUOTA_SHARE_MAX = 0.8
+FREE_SHARE_MAX = 0.5
+FREE_BYTES_MIN = 100_000_000
+"""The amount of free space in a database from which defragmentation is worthwhile."""
+DIFFERENT_DATA_ADVICE = (
+    "Look at what differs before you trust the majority, because a single member can be the intact "
+    "one. If the majority has the right data, replace the others. Otherwise, restore the cluster "
+    "from a snapshot of the intact member."
+)
+COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
+
+
+def is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
+    return 0 < QUOTA_SHARE_MAX * quota_bytes < size_bytes
+
+
+def is_defragmenting_enough(in_use_bytes: int, quota_bytes: int) -> bool:
+    """Whether defragmenting is certain to bring a database well below its quota.
+
+    If the result is false, defragmenting may still be enough. It also merges half-empty pages, so
+    the database can become smaller than `in_use_bytes`."""
+    return quota_bytes != 0 and not is_near_quota(in_use_bytes, quota_bytes)
+
+
+def check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> Iterator[Finding]:
+    if any(alarm.kind == "CORRUPT" for alarm in alarms):
+        yield Finding(
+            "data-corrupt",
+            Severity.DANGER,
+            "Data corrupt",
+            "CORRUPT alarm: the members' data differs, and writes are rejected.",
+            f"Compare the hashes; the alarm may name an intact member. {DIFFERENT_DATA_ADVICE} "
+            "Then compare again, and disarm the alarm.",
+            "kvctl endpoint hashkv --cluster",
+        )
+    if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
+        summary = f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work."
+        # Use `;` instead of `&&`: defrag fails if a member is down or a learner, but it still frees
+        # the other members' space.
+        command = "kvctl defrag --cluster; kvctl alarm disarm"
+        if all(
+            is_defragmenting_enough(status.db_in_use_bytes, status.db_quota_bytes)
+            for status in statuses
+        ):
+            advice = "Defragment, and disarm the alarm. That makes enough room, and loses nothing."
+        else:
+            revision = max(status.revision for status in statuses)
+            advice = (
+                "Defragment, and disarm the alarm. That loses nothing. If the alarm returns, "
+                f"discard the history with `{COMPACT_COMMAND} {revision}`, and repeat both steps. "
+                "If it still returns, delete keys or raise --quota-backend-bytes."
+            )
+        yield Finding("database-full", Severity.DANGER, "Database full", summary, advice, command)
+    if statuses and not alarms:
+        yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
+
+
+def check_disks(members: Sequence[Member]) -> Iterator[Finding]:
+    for member in members:
+        for disk in member.full_disks:
+            yield Finding(
+                "disk-almost-full",
+                Severity.WARN,
+                "Disk almost full",
+                f"The {'log' if disk.is_log_disk else 'data'} disk of {member.label} has "
+                f"{_mebibytes(disk.free_bytes)} free, but needs {_mebibytes(disk.needed_bytes)}.",
+                "Delete other programs' files, or enlarge the disk. A member stops when its disk "
+                "is full.",
+                member_id=member.id,
+                about=(member.label,),
+            )
+
+
+def check_database(
+    name: str,
+    size_bytes: int,
+    in_use_bytes: int,
+    quota_bytes: int,
+    endpoint: str = "",
+    revision: int = 0,
+) -> Iterator[Finding]:
+    """Yield a finding if the database of the member `name` is almost full or fragmented. The
+    member's `endpoint` and `revision` appear in the suggested commands."""
+    free_bytes = size_bytes - in_use_bytes
+    free = f"{_mebibytes(free_bytes)} of it are free pages"
+    advice = "Defragment it."
+    command = f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
+    is_fragmented = free_bytes > FREE_SHARE_MAX * size_bytes
+    if is_near_quota(size_bytes, quota_bytes):
+        summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
+        if not is_defragmenting_enough(in_use_bytes, quota_bytes):
+            advice += (
+                " If it stays almost full, raise --quota-backend-bytes, or discard the history "
+                f"with `{COMPACT_COMMAND} {revision}` and defragment again."
+            )
+        yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)
+    elif is_fragmented and free_bytes > FREE_BYTES_MIN:
+        summary = f"The database of {name} is fragmented; {free}."
+        yield Finding("fragmented", Severity.WARN, "Database fragmented", summary, advice, command)
+
+
+def check_space(rows: Sequence[MemberHealth], alarms: Sequence[Alarm]) -> list[Finding]:
+    if any(alarm.kind == "NOSPACE" for alarm in alarms):
+        return []  # the alarm's finding covers all members
+    findings: list[Finding] = []
+    statuses = [(row.member, row.member.status) for row in rows if row.member.status]
+    for member, status in statuses:
+        sizes = status.db_size_bytes, status.db_in_use_bytes, status.db_quota_bytes
+        findings += check_database(member.label, *sizes, member.reached_at, status.revision)
+    if statuses and not findings:
+        largest = _mebibytes(max(status.db_size_bytes for _, status in statuses))
+        return [Finding("space", Severity.OK, "Space", f"The largest database is {largest}.")]
+    return findings
+
+
+def check_history(observation: Observation) -> Iterator[Finding]:
+    compacted_at = max((member.early_compaction_time for member in observation.members), default=0)
+    if compacted_at and observation.wall_seconds - compacted_at < DAY_SECONDS:
+        summary = (
+            "The quota has shortened the history: old versions were compacted early, most recently "
+            f"at {utc(compacted_at):%Y-%m-%d %H:%M} UTC."
+        )
+        advice = "To keep more history, raise --quota-backend-bytes."
+        yield Finding("history-shortened", Severity.OK, "History shortened", summary, advice)
+
+
+def _mebibytes(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.1f} MiB"
