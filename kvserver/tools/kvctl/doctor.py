@@ -1,8 +1,8 @@
 """`kvctl doctor`, which diagnoses a cluster's problems and suggests fixes.
 
 A *finding* is the result of one check, good or bad. Most checks are in `admin/health`. This module
-adds the checks of the backup and of the number of keys, and prints all findings. On a machine of
-`keydeck init`, it also checks the machine's timer, and looks for a second cluster.
+adds the check of the backup, and prints all findings. On a machine of `keydeck init`, it
+also checks the machine's timer, and looks for a second cluster.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import os
 import shlex
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import click
@@ -20,21 +19,16 @@ from kvserver import guides
 from kvserver.admin.health.model import Finding, Severity
 from kvserver.admin.health.revision_check import check_key_counts, check_revisions
 from kvserver.admin.health.second_cluster import find_second_cluster, with_second_cluster
-from kvserver.client import CallFailed, ClientConfig
+from kvserver.client import ClientConfig
 from kvserver.client.waiting import in_thread
 from kvserver.errors import KeydeckError
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
-from kvserver.tools.kvctl.ranges import all_keys
 
 BACKUP_AGE_SECONDS_MAX = 60
 BACKUP_READ_SECONDS = 30
 REFRESH = "keydeck-refresh"
-KEYS_COUNTED_MAX = 1_000_000
-MANY_KEYS = 100_000
-PREFIX_SHARE_MAX = 0.5
-"""With more than `MANY_KEYS` keys, one prefix may have this fraction of them without a warning."""
 
 
 @ctl_command(
@@ -42,8 +36,8 @@ PREFIX_SHARE_MAX = 0.5
     arguments=" ",
     help="Look for problems in the cluster, and suggest fixes. It checks quorum, alarms, space, "
     "slow disks and networks, clocks, versions, certificates, compaction, unprotected ports, wrong "
-    "URLs, unfinished setup steps, members with different numbers of keys, and prefixes with very "
-    "many keys. The exit code is 1 if there is a problem.",
+    "URLs, unfinished setup steps, and members with different numbers of keys. The exit code is 1 "
+    "if there is a problem.",
 )
 @click.option(
     "--backup",
@@ -68,10 +62,7 @@ def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> No
         findings += check_refresh(_unit_state(f"{REFRESH}.timer"), _unit_state(REFRESH))
     if health.has_quorum and health.leader:
         findings = [*check_revisions(connection.client, health), *findings]
-        if different_counts := list(check_key_counts(connection.client, health)):
-            findings = [*different_counts, *findings]
-        else:
-            findings += check_prefixes(connection)
+        findings = [*check_key_counts(connection.client, health), *findings]
     if backup:
         findings.append(check_backup(backup, cluster_id))
     findings.sort(key=lambda finding: -finding.severity)
@@ -180,35 +171,3 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
         command = f"kvctl backup list {shlex.quote(url)}"
         return Finding("new-timeline", Severity.WARN, "New timeline", summary, advice, command)
     return Finding("backup", Severity.OK, "Backup", summary)
-
-
-def check_prefixes(connection: Connection) -> Iterator[Finding]:
-    """Yield a finding about the number of keys. It is a warning if there are more than `MANY_KEYS`
-    keys and most of them have the same prefix."""
-    try:
-        count = connection.client.range("", prefix=True, count_only=True).count
-        if count <= MANY_KEYS:
-            yield Finding("keys", Severity.OK, "Keys", f"Keys: {count}")
-            return
-        counts: Counter[bytes] = Counter()
-        for number, kv in enumerate(all_keys(connection, b"", keys_only=True)):
-            if number == KEYS_COUNTED_MAX:
-                break
-            folders = kv.key.split(b"/")[:-1]
-            counts[b"/".join(folders[:3])] += 1
-    except CallFailed:
-        return  # skip the check: the user may lack permission to read all keys
-    [(prefix, keys_in_prefix)] = counts.most_common(1)
-    prefix_text = prefix.decode(errors="backslashreplace")
-    if prefix and keys_in_prefix > PREFIX_SHARE_MAX * counts.total():
-        counted = f"the first {KEYS_COUNTED_MAX}" if count > KEYS_COUNTED_MAX else count
-        yield Finding(
-            "large-prefix",
-            Severity.WARN,
-            "Large prefix",
-            f"{keys_in_prefix / counts.total():.0%} of {counted} keys begin with {prefix_text}",
-            "Check whether they are all needed.",
-            f"kvctl tree {shlex.quote(prefix_text)}",
-        )
-    else:
-        yield Finding("keys", Severity.OK, "Keys", f"Keys: {count}")

@@ -24,6 +24,7 @@ from kvserver.admin.health.latency_checks import SLOW_SECONDS
 from kvserver.admin.health.metrics import LATENCIES, Metrics
 from kvserver.backup import delete_timeline, open_target
 from kvserver.client import Client
+from kvserver.client.key_calls import KeyCalls
 from kvserver.tools.kvctl import doctor
 from tests.backup.helpers import write_series, write_users_files
 from tests.support.access.certificates import Authority
@@ -46,11 +47,19 @@ def test_member_is_not_judged_by_another_members_metrics(server, monkeypatch) ->
     assert row.member.status.server is None
 
 
-def test_large_folder_at_the_top_level_is_reported(kvctl, done, monkeypatch) -> None:
-    monkeypatch.setattr(doctor, "MANY_KEYS", 2)
-    for key in "/jobs/1", "/jobs/2", "/jobs/3", "other":
-        done("put", key, "value")
-    assert "75% of 4 keys begin with /jobs\n" in kvctl("doctor").out
+def test_doctor_only_counts_keys(kvctl, done, monkeypatch) -> None:
+    done("put", "key", "value")
+    real = KeyCalls.read
+    counts_only = []
+
+    async def read(client, method, request, *rest):
+        if getattr(request, "range_end", b""):
+            counts_only.append(request.count_only)
+        return await real(client, method, request, *rest)
+
+    monkeypatch.setattr(KeyCalls, "read", read)
+    kvctl("doctor")
+    assert counts_only == [True]
 
 
 async def test_certificate_is_read_with_mutual_tls_1_2(tmp_path: Path) -> None:
