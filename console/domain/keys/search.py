@@ -13,7 +13,7 @@ from functools import cached_property
 
 from console.domain.keys.view_options import InvalidInput, bytes_of
 from console.domain.records import Key, ReadPart
-from console.domain.values.decoders import searched_texts
+from console.domain.values.decoders import search_words, searched_texts
 from console.domain.values.masking import masked
 from kvserver.admin.values.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
@@ -82,7 +82,7 @@ class Needle:
         if not self.in_values:
             return self._excerpt(key.key)
         texts = []
-        for text in searched_texts(key.value or b"", mask):
+        for text in searched_texts(key.value or b"", mask, self._words):
             if excerpt := self._excerpt(text):
                 return excerpt
             texts.append(text)
@@ -91,6 +91,15 @@ class Needle:
                 if excerpt := unspaced._excerpt(_unspaced(text)):
                     return excerpt
         return self.as_typed.find(key, mask) if self.as_typed else None
+
+    def matches(self, key: Key) -> bool:
+        """Whether `find` has a result without a mask. This is faster, because it needn't decode a
+        value that matches as it is stored."""
+        return bool(self.in_values and self._span(key.value or b"")) or self.find(key) is not None
+
+    @cached_property
+    def _words(self) -> list[str]:
+        return search_words(_text(b" ".join((self.data, *self.following))))
 
     @cached_property
     def _unspaced(self) -> Needle | None:
@@ -251,7 +260,7 @@ def scan(
             scanned += 1
             read_bytes += key.size_bytes or 0
             last_key = key.key
-            if needle.find(key) is None:
+            if not needle.matches(key):
                 continue
             if match_count in shown:
                 matches.append(Match(key, _without_secrets(needle, key)))

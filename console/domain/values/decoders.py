@@ -11,7 +11,7 @@ import codecs
 import json
 import re
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from html import escape
@@ -37,6 +37,9 @@ SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
+WORD = re.compile(r"[^\W_]+(?:[-./_][^\W_]+)*")
+DIFFERS_IN_YAML = re.compile(r"\\u|e[-+]\d+[,\]}]")
+"""Matches JSON that YAML writes with other letters: a Unicode escape, or a number's exponent."""
 
 MANAGED_FIELDS = (
     re.compile(
@@ -377,10 +380,12 @@ DECODERS = (
 )
 
 
-def searched_texts(value: bytes, mask: Callable[[bytes], bytes]) -> Iterator[bytes]:
+def searched_texts(
+    value: bytes, mask: Callable[[bytes], bytes], words: Sequence[str] = ()
+) -> Iterator[bytes]:
     """Yield the texts in which a search looks for a match: the stored value, and its displayed form
     without highlighting. `mask` is applied to the value, and to the content of a gzip or
-    MessagePack value."""
+    MessagePack value. `words` are the `search_words` of the searched text."""
     value = mask(value)
     if is_text(value):
         yield value
@@ -391,15 +396,33 @@ def searched_texts(value: bytes, mask: Callable[[bytes], bytes]) -> Iterator[byt
         return
     if value.startswith(MAGIC):
         with suppress(ObjectError):
-            yield to_yaml(decode_object(value)).encode()
+            decoded = decode_object(value)
+            if _yaml_may_contain(decoded, words):
+                yield to_yaml(decoded).encode()
     elif content := from_gzip(value) or message_pack.to_json(value):
         if not content.startswith(GZIP_MAGIC):
-            yield from searched_texts(content, mask)
+            yield from searched_texts(content, mask, words)
         if mask(content) != content:
             return  # the stored bytes may have the secret in plain text
     elif is_message(value):
         yield visible(message_text(value)).encode()
     yield value
+
+
+def search_words(text: str) -> list[str]:
+    """Return the parts of a searched text that JSON and YAML write alike, in lower case. A single
+    digit is left out, because YAML also uses one for the indentation of a text."""
+    return [word for word in WORD.findall(text.casefold()) if len(word) > 1 or not word.isdigit()]
+
+
+def _yaml_may_contain(decoded: object, words: Sequence[str]) -> bool:
+    """Whether the YAML of a Kubernetes object may contain all `words`. This looks at its JSON,
+    because writing YAML takes over ten times as long as decoding the object."""
+    try:
+        text = json.dumps(decoded).lower()
+    except RecursionError:
+        return True
+    return all(word in text for word in words) or bool(DIFFERS_IN_YAML.search(text))
 
 
 def fitting(value: bytes) -> list[Decoder]:

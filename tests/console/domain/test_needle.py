@@ -7,9 +7,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from console.domain.keys.search import Needle
+from console.domain.values import decoders
 from console.domain.values.masking import masked
+from kvserver.admin.kubernetes_objects.objects import decode, encode
+from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from tests.console.support import shapes
 
 
@@ -61,3 +66,27 @@ def test_excerpt_of_an_encoded_value_is_masked(value, text) -> None:
     needle = Needle.parse(text, in_values=True)
     assert needle.find(key)
     assert "er2" not in repr(needle.find(key, masked))
+
+
+def config_map(text: str) -> Any:
+    content = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"name": text}}
+    return SimpleNamespace(value=encode(content))
+
+
+def test_kubernetes_object_is_written_as_yaml_only_if_it_may_match(monkeypatch) -> None:
+    monkeypatch.setattr(decoders, "to_yaml", lambda _: pytest.fail("YAML was written"))
+    key = config_map("node-017")
+    assert not Needle.parse("name: node-018", in_values=True).find(key)
+    assert not Needle.parse("東京", in_values=True).find(key)
+    assert Needle.parse("node-017", in_values=True).matches(key)
+
+
+@given(st.text("aZß2 \n\t\0\x1b\x85\u2028-._:'\"\\|#😀", max_size=8), st.booleans(), st.data())
+def test_every_part_of_the_displayed_yaml_is_found(
+    text: str, ignores_case: bool, data: st.DataObject
+) -> None:
+    key = config_map(text)
+    shown = to_yaml(decode(key.value))
+    start = data.draw(st.integers(shown.index("name"), shown.index("kind")))
+    part = shown[start : start + data.draw(st.integers(1, 12))]
+    assert Needle(part.encode(), ignores_case, in_values=True).find(key)
