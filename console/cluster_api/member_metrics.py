@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from kvserver.admin.health.activity import (
     ACTIVITY_METRICS,
@@ -22,6 +22,7 @@ from kvserver.admin.health.activity import (
     with_metrics,
 )
 from kvserver.admin.health.facts import Member
+from kvserver.admin.health.log_progress import PENDING_WRITE_METRICS, PendingWrites
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     EARLY_COMPACTION,
@@ -57,6 +58,7 @@ METRIC_NAMES = (
     ETCD_VERSION,
     *ACTIVITY_METRICS,
     *LINK_AND_DISK_METRICS,
+    *PENDING_WRITE_METRICS,
 )
 NO_METRICS = Metrics(())
 ClusterState = frozenset[tuple[int, int, int]]
@@ -74,6 +76,7 @@ class Reading:
     intervals: tuple[Activity, ...] = ()
     failure: str = ""
     cluster_state: ClusterState = frozenset()
+    pending_writes: PendingWrites = field(default_factory=PendingWrites)
 
     def followed_by(self, metrics: Metrics, monotonic_seconds: float) -> Reading:
         """Return the next reading: the new `metrics`, and the activity since this reading."""
@@ -82,7 +85,10 @@ class Reading:
             activity_between(self.metrics, metrics, seconds) if self.metrics.samples else None
         )
         intervals = (*self.intervals, activity) if activity else ()
-        return Reading(metrics, monotonic_seconds, intervals[-INTERVALS_KEPT:])
+        pending_writes = self.pending_writes.followed_by(metrics, monotonic_seconds)
+        return Reading(
+            metrics, monotonic_seconds, intervals[-INTERVALS_KEPT:], pending_writes=pending_writes
+        )
 
     def latest_seconds(self, name: str) -> float | None:
         """The 99th percentile of the latency `name`, from the last interval that measured it."""
@@ -158,6 +164,7 @@ def _with_reading(member: Member, reading: Reading, state: ClusterState) -> Memb
     is_recent = time.monotonic() - reading.monotonic_seconds < RECENT_SECONDS_MAX
     if is_recent and reading.cluster_state == state and not reading.failure:
         member = with_links_and_disks(member, reading.metrics)
+        member = replace(member, waiting_writes=reading.pending_writes.waiting(time.monotonic()))
     return with_metrics(member, reading.metrics, sustained_p99_seconds(reading.intervals))
 
 

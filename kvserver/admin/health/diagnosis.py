@@ -85,6 +85,9 @@ def diagnose(observation: Observation) -> Health:
     ]
     # Within its severity, "quorum-unknown" comes last, because the other findings explain it.
     findings.sort(key=lambda finding: (-finding.severity, finding.id == "quorum-unknown"))
+    is_tolerance_known = (
+        observation.has_quorum and has_member_list and quorum_finding.id != "writes-waiting"
+    )
     return Health(
         findings=tuple(findings),
         quorum_finding=quorum_finding,
@@ -95,7 +98,7 @@ def diagnose(observation: Observation) -> Health:
         term=max((status.raft_term for status in statuses), default=0),
         revision=max((status.revision for status in statuses), default=0),
         voters=len(voters),
-        survives=spare_voters if observation.has_quorum and has_member_list else -1,
+        survives=spare_voters if is_tolerance_known else -1,
         has_member_list=has_member_list,
     )
 

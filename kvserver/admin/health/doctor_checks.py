@@ -29,9 +29,11 @@ from kvserver.admin.health.activity import (
 from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.latency_checks import SLOW_WRITE_FINDINGS
+from kvserver.admin.health.log_progress import PENDING_WRITE_METRICS, STUCK_SECONDS, PendingWrites
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     COMMIT_AGE,
+    COMMITTED,
     EARLY_COMPACTION,
     ELECTION_TIMEOUT,
     LAST_REPAIR,
@@ -54,6 +56,7 @@ from kvserver.admin.health.unfinished_work import (
     is_on_network,
 )
 from kvserver.client import CallFailed, Client, Endpoint
+from kvserver.client.waiting import monotonic
 from kvserver.platform.clock import SystemClock
 
 PEER_PORT_SECONDS = 1.0
@@ -79,6 +82,7 @@ METRICS = (
     COMPACTED,
     AUTO_COMPACTION,
     *LINK_AND_DISK_METRICS,
+    *PENDING_WRITE_METRICS,
     *LATENCIES.values(),
 )
 
@@ -86,9 +90,9 @@ METRICS = (
 def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
     """Diagnose a cluster with its metrics, certificates and settings.
 
-    This can take several seconds: it waits for an election to end, checks that lagging voters make
-    progress, and measures the disks' latency. `seconds` is each request's timeout. Without
-    `cluster_id`, the cluster at most of the endpoints is diagnosed."""
+    This can take several seconds: it waits for an election to end, checks that lagging voters and
+    waiting writes make progress, and measures the disks' latency. `seconds` is each request's
+    timeout. Without `cluster_id`, the cluster at most of the endpoints is diagnosed."""
     observer = Observer(client, guard=EndpointGuard(client, cluster_id))
     observation = observer.observe_progress(seconds)
     while diagnose(observation).has_finding("election"):
@@ -97,6 +101,7 @@ def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
     samplers = [_Sampler(client, member, seconds) for member in observation.members]
     if observation.has_quorum:
         _sample_disk_latencies(samplers)
+        _follow_pending_writes(samplers)
     members = tuple(sampler.measured_member() for sampler in samplers)
     certificate_ends = _certificate_ends(client, members, seconds)
     health = diagnose(replace(observation, members=members, certificate_ends=certificate_ends))
@@ -154,6 +159,7 @@ class _Sampler:
     def __init__(self, client: Client, member: Member, seconds: float) -> None:
         self.member = member
         self.readings: list[Metrics] = []
+        self.pending_writes = PendingWrites()
         self._config = client.config
         self._seconds = seconds
         self._is_readable = member.reached_at.startswith("http")
@@ -165,7 +171,9 @@ class _Sampler:
             try:
                 metrics = read_member_metrics(self._config, self.member, self._seconds, *METRICS)
                 self.readings.append(metrics)
+                self.pending_writes = self.pending_writes.followed_by(metrics, monotonic())
             except OSError:
+                self.pending_writes = PendingWrites()
                 self._is_readable = False
 
     def intervals(self) -> list[Activity]:
@@ -187,6 +195,7 @@ class _Sampler:
             clock_offset_seconds=offset,
             commit_age_seconds=max(reading.total(COMMIT_AGE) for reading in self.readings),
             peer_round_trip_seconds=usual_round_trip_seconds(first),
+            waiting_writes=self.pending_writes.waiting(monotonic()),
         )
 
 
@@ -213,6 +222,24 @@ def _sample_disk_latencies(samplers: Sequence[_Sampler]) -> None:
             return
 
 
+def _follow_pending_writes(samplers: Sequence[_Sampler]) -> None:
+    """If writes are pending, read the members' metrics until something is committed, or until the
+    writes have waited for STUCK_SECONDS."""
+
+    def newest_commit(reading: int) -> float:
+        read = [sampler.readings[reading] for sampler in samplers if sampler.readings]
+        return max((metrics.total(COMMITTED) for metrics in read), default=0)
+
+    while newest_commit(-1) == newest_commit(0):
+        pending = [sampler.pending_writes for sampler in samplers]
+        since = [writes.since_seconds for writes in pending if writes.readings]
+        if not since or monotonic() - min(since) >= STUCK_SECONDS:
+            return
+        threading.Event().wait(INTERVAL_SECONDS)
+        for sampler in samplers:
+            sampler.read()
+
+
 def _lacking_samples(samplers: Sequence[_Sampler], latency: str) -> str:
     """Return the names of the members with too few samples of a latency, separated by commas."""
     return ", ".join(
@@ -224,7 +251,7 @@ def _lacking_samples(samplers: Sequence[_Sampler], latency: str) -> str:
 
 def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Finding]:
     """Report that the disks are fast enough, or that there were too few samples to tell."""
-    if any(row.is_stalled for row in health.rows):
+    if health.are_writes_waiting or any(row.is_stalled for row in health.rows):
         return  # a hung disk completes no sync, however many writes there are
     if any(map(health.has_finding, SLOW_WRITE_FINDINGS)):
         return

@@ -53,6 +53,14 @@ class FullDisk:
     needed_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class WaitingWrites:
+    """Writes at a member have waited for `seconds`, while its commit index has stayed the same."""
+
+    commit_index: int
+    seconds: float
+
+
 class Cause(Enum):
     """The reason why a member has returned no status."""
 
@@ -120,6 +128,7 @@ class Member:
     """An estimate of the round trips to other members, from a histogram; 0 if it is unknown."""
     election_timeout_seconds: float | None = None
     """The value of --election-timeout. Only Keydeck members report it."""
+    waiting_writes: WaitingWrites | None = None
 
     @property
     def hex_id(self) -> str:

@@ -1,16 +1,22 @@
-"""Finds voters whose Raft log has stopped growing.
+"""Finds Raft logs that have stopped growing.
 
 An etcd member with a hung disk reports no error, so only its commit index shows the problem. A
 voter is "behind" if its commit index is lower than the leader's. It is "stuck" if it stays behind,
-at the same index, for STUCK_SECONDS."""
+at the same index, for STUCK_SECONDS.
+
+If all logs stop, as they do with a wrong MTU, no voter is behind, and the cluster looks idle. Only
+the members' metrics show that writes are waiting (`PendingWrites`)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
-from kvserver.admin.health.facts import Member
+from kvserver.admin.health.facts import Member, WaitingWrites
+from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
 
 STUCK_SECONDS = 10.0
+PENDING_WRITE_METRICS = (HAS_LEADER, COMMITTED, APPLIED, PENDING)
 
 
 class LogProgress:
@@ -47,3 +53,32 @@ class LogProgress:
         return frozenset(
             id_ for (id_, _), began in since.items() if now_seconds - began >= STUCK_SECONDS
         )
+
+
+@dataclass(frozen=True, slots=True)
+class PendingWrites:
+    """What successive readings of one member's metrics show about writes that aren't committed."""
+
+    commit_index: int = 0
+    readings: int = 0
+    """How many readings at this commit index have shown such writes."""
+    since_seconds: float = 0.0
+    """The monotonic time of the first of these readings."""
+
+    def followed_by(self, metrics: Metrics, now_seconds: float) -> PendingWrites:
+        """Add a reading. Writes don't count if they wait for a leader, or for entries to be
+        applied, as they do during etcd's defragmentation."""
+        commit_index = int(metrics.total(COMMITTED))
+        if not metrics.total(HAS_LEADER) or metrics.total(APPLIED) < commit_index:
+            return PendingWrites(commit_index)
+        has_pending = metrics.total(PENDING) > 0
+        if commit_index != self.commit_index or not self.readings:
+            return PendingWrites(commit_index, int(has_pending), now_seconds)
+        return replace(self, readings=self.readings + has_pending)
+
+    def waiting(self, now_seconds: float) -> WaitingWrites | None:
+        """Return how long the writes have waited. One reading isn't enough, because a member
+        doesn't read its metrics at one moment, so the write may just have been committed."""
+        if self.readings < 2:
+            return None
+        return WaitingWrites(self.commit_index, now_seconds - self.since_seconds)

@@ -253,7 +253,10 @@ def check_raft(
             advice = "Compare its disk and CPU load with those of the other members."
             if row.is_stuck:
                 summary += " Its log has stopped."
-                advice = "Unless it is receiving a snapshot, check whether its disk hangs."
+                advice = (
+                    "Unless it is receiving a snapshot, check whether its disk hangs, and whether "
+                    "large packets get lost on the way to it, as they do with a wrong MTU."
+                )
             title = f"{name} is behind"
             yield Finding(
                 "member-behind", Severity.WARN, title, summary, advice, "kvctl top", about=(name,)

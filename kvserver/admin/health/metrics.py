@@ -38,6 +38,10 @@ DISK_FREE = "keydeck_disk_free_bytes"
 DISK_NEEDED = "keydeck_disk_needed_bytes"
 COMMIT_AGE = "keydeck_backend_commit_age_seconds"
 ELECTION_TIMEOUT = "keydeck_election_timeout_seconds"
+HAS_LEADER = "etcd_server_has_leader"
+COMMITTED = "etcd_server_proposals_committed_total"
+APPLIED = "etcd_server_proposals_applied_total"
+PENDING = "etcd_server_proposals_pending"
 REQUESTS = "grpc_server_handled_total"
 REQUEST_TIMES = {
     "etcd_server_request_duration_seconds": "type",

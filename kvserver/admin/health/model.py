@@ -192,6 +192,11 @@ class Health:
         return self.has_finding("quorum-lost")
 
     @property
+    def are_writes_waiting(self) -> bool:
+        """Whether the cluster has a quorum for reads, but commits no writes."""
+        return self.has_finding("writes-waiting")
+
+    @property
     def is_corrupt(self) -> bool:
         """Whether the members' data is known to differ, with or without an alarm."""
         return self.has_finding("data-corrupt")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvserver.admin.health.facts import Observation
+from kvserver.admin.health.log_progress import STUCK_SECONDS
 from kvserver.admin.health.model import (
     Finding,
     MemberHealth,
@@ -47,12 +48,35 @@ def check_quorum(
         summary = f"Writes may wait for the repair of {repairing}, which the quorum needs."
         advice = "Start the members that are down, and keep the others running."
         return Finding("quorum-repairing", Severity.DANGER, "Waiting for a repair", summary, advice)
+    if observation.has_quorum and (waiting := _with_waiting_writes(voters)):
+        summary = (
+            f"Writes at {member_names(waiting)} have waited for {STUCK_SECONDS:.0f} s or more, "
+            "and the cluster has committed nothing."
+        )
+        advice = (
+            "Check whether the members' disks hang, and whether large packets get lost between "
+            "the members, as they do with a wrong MTU."
+        )
+        return Finding("writes-waiting", Severity.DANGER, "Writes stalled", summary, advice)
     if observation.has_quorum:
         tolerance = (
             f" {_failure_tolerance_text(total, running, spare_voters)}" if has_member_list else ""
         )
         return Finding("quorum", Severity.OK, "Healthy", f"The cluster has a quorum.{tolerance}")
     return _check_unconfirmed_quorum(observation, voters, has_member_list)
+
+
+def _with_waiting_writes(voters: Sequence[MemberHealth]) -> list[MemberHealth]:
+    """Return the voters whose writes have waited too long, if no member has committed since."""
+    newest = max((row.member.status.raft_index for row in voters if row.member.status), default=0)
+    return [
+        row
+        for row in voters
+        if (writes := row.member.waiting_writes)
+        and writes.seconds >= STUCK_SECONDS
+        and writes.commit_index >= newest
+        and not row.is_cut_off
+    ]
 
 
 def _check_unconfirmed_quorum(

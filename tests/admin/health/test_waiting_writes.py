@@ -1,0 +1,99 @@
+"""Writes that wait while the cluster confirms reads but commits nothing, as with a wrong MTU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from console.cluster_api import member_metrics
+from kvserver.admin.health import doctor_checks
+from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
+from kvserver.admin.health.model import Health, Severity
+from tests.support.members.observations import STATUS, health_of, responding
+
+INDEX = STATUS.raft_index
+Script = Callable[[int], Metrics]
+"""Returns m1's metrics at a second."""
+
+
+def metrics(pending: int, committed: int = INDEX, unapplied: int = 0, leader: int = 1) -> Metrics:
+    values = {
+        PENDING: pending,
+        COMMITTED: committed,
+        APPLIED: committed - unapplied,
+        HAS_LEADER: leader,
+    }
+    return Metrics.parse("".join(f"# TYPE {n} gauge\n{n} {value}\n" for n, value in values.items()))
+
+
+@pytest.fixture
+def doctor(monkeypatch: pytest.MonkeyPatch) -> Callable[[Script], tuple[Health, int]]:
+    """Runs doctor's sampling with a simulated clock; returns the health and the seconds waited."""
+
+    def run(script: Script) -> tuple[Health, int]:
+        waits: list[float] = []
+        clock = SimpleNamespace(Event=lambda: SimpleNamespace(wait=waits.append))
+        monkeypatch.setattr(doctor_checks, "threading", clock)
+        monkeypatch.setattr(doctor_checks, "monotonic", lambda: len(waits))
+        monkeypatch.setattr(doctor_checks, "read_member_metrics", lambda *_: script(len(waits)))
+        client: Any = SimpleNamespace(config=None)
+        samplers = [doctor_checks._Sampler(client, responding(1), 5)]
+        doctor_checks._sample_disk_latencies(samplers)
+        doctor_checks._follow_pending_writes(samplers)
+        return health_of([samplers[0].measured_member(), responding(2), responding(3)]), len(waits)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(lambda second: metrics(3), id="always"),
+        pytest.param(lambda second: metrics(int(second % 4 == 0)), id="with pauses"),
+    ],
+)
+def test_doctor_reports_writes_that_wait_for_ten_seconds(doctor, script: Script) -> None:
+    health, seconds = doctor(script)
+    [finding] = health.problems
+    assert (finding.id, finding.severity, seconds) == ("writes-waiting", Severity.DANGER, 10)
+    assert "disks" in finding.advice and "MTU" in finding.advice
+    assert health.survives == -1
+
+
+@pytest.mark.parametrize(
+    ("script", "seconds"),
+    [
+        pytest.param(lambda second: metrics(0), 1, id="idle"),
+        pytest.param(lambda second: metrics(5, INDEX + second), 1, id="busy"),
+        pytest.param(lambda second: metrics(5, INDEX + second // 8), 8, id="slow disk"),
+        pytest.param(lambda second: metrics(5, unapplied=5), 1, id="defragmentation"),
+        pytest.param(lambda second: metrics(5, leader=int(second < 2)), 2, id="cut off"),
+        pytest.param(lambda second: metrics(int(second == 0)), 10, id="just committed"),
+    ],
+)
+def test_doctor_waits_only_on_suspicion(doctor, script: Script, seconds: int) -> None:
+    health, waited = doctor(script)
+    assert (health.problems, waited) == ([], seconds)
+
+
+def console_health(
+    readings: Sequence[Metrics], newest_index: int, monkeypatch: pytest.MonkeyPatch
+) -> Health:
+    reading = member_metrics.Reading()
+    for number, each in enumerate(readings):
+        reading = reading.followed_by(each, 9.9 * number)
+    now = SimpleNamespace(monotonic=lambda: reading.monotonic_seconds + 2)
+    monkeypatch.setattr(member_metrics, "time", now)
+    first = member_metrics._with_reading(responding(1), reading, frozenset())
+    third = replace(responding(3), status=replace(STATUS, raft_index=newest_index))
+    return health_of([first, responding(2), third])
+
+
+def test_console_reports_waiting_writes_until_any_member_commits(monkeypatch) -> None:
+    assert not console_health([metrics(1)], INDEX, monkeypatch).problems
+    assert console_health([metrics(1)] * 2, INDEX, monkeypatch).are_writes_waiting
+    assert not console_health([metrics(1)] * 2, INDEX + 1, monkeypatch).problems
