@@ -36,11 +36,17 @@ CLOCK_SKEW_MAX = timedelta(seconds=30)
 class Change:
     """The time and author of a revision. It was written between `since` and `until`; an unknown
     bound is None. `author` is a console account, or the user or address of another client; it is
-    empty if unknown."""
+    empty if unknown. `address` is set only if the author is a certificate, which several machines
+    may share."""
 
     since: datetime | None
     until: datetime | None
     author: str = ""
+    address: str = ""
+
+    def is_by(self, author: str) -> bool:
+        """Whether `author` is this change's author or its address, ignoring case."""
+        return author.casefold() in (self.author.casefold(), self.address.casefold())
 
     @property
     def at(self) -> datetime:
@@ -126,7 +132,9 @@ def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int
     found = {revision: Change(*sampled.interval(revision)) for revision in by_revision}
     for revision, known in recorded_authors(cluster, by_revision).items():
         since, until = sampled.interval(revision)
-        found[revision] = Change(known.at or since, known.at or until, known.user or known.address)
+        author = known.user or known.address
+        address = known.address if author.startswith("cert:") else ""
+        found[revision] = Change(known.at or since, known.at or until, author, address)
     for record in list(_verified_records(cluster, by_revision, found)):
         found[record.revision] = Change(record.at, record.at, record.account_name)
     return found

@@ -44,7 +44,8 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
         text = escape(age(change.seconds_ago) if change.is_precise else change.short_text)
     if change.author:
         author = escape(change.author)
-        text += f' <span class="author">by <b data-fact="author">{author}</b></span>'
+        address = f" from {escape(change.address)}" if change.address else ""
+        text += f' <span class="author">by <b data-fact="author">{author}</b>{address}</span>'
     title = escape(f"{capfirst(change.time_text)}, revision {revision}")
     return mark_safe(
         f'<span class="changed" data-time="{change.precision}" title="{title}">{text}</span>'

@@ -88,8 +88,7 @@ def by_author(cluster: Cluster, entries: list[TimelineEntry], author: str) -> li
     if not author:
         return entries
     changes = changes_of(cluster, (entry.sample[0] for entry in entries))
-    wanted = author.casefold()
-    return [entry for entry in entries if changes[entry.revision].author.casefold() == wanted]
+    return [entry for entry in entries if changes[entry.revision].is_by(author)]
 
 
 def read_page(

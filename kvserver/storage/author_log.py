@@ -1,7 +1,8 @@
 """Records who wrote each revision, and when, for `kvctl blame`.
 
-An *author* is a client's address, its user name and the type of its request. Only the member that
-received a write knows the address, and this log is not replicated. So `kvctl blame` queries all
+An *author* is a client's address, its user name and the type of its request. Without a user, the
+name of the client's certificate is recorded, as `cert:NAME`. Only the member that received a write
+knows the address and the certificate, and this log is not replicated. So `kvctl blame` queries all
 members.
 
 The log must never block or stop a member. Records are collected in memory, and a separate thread
@@ -132,7 +133,13 @@ class AuthorLog:
         self._flush_timer = self._loop.call_later(1 - fraction, self._flush)
 
     def _cache_author(self, remote: Any, user: str, kind: int) -> KnownAuthor:
-        author = ("" if remote is None else remote.address, user, self._requests[kind])
+        address = ""
+        name = user
+        if remote is not None:
+            address = remote.address
+            if not user and remote.common_name:
+                name = f"cert:{remote.common_name}"
+        author = (address, name, self._requests[kind])
         number = self._author_numbers.setdefault(author, len(self._author_numbers))
         known = KnownAuthor(self._batch, kind, user, number)
         if remote is None:

@@ -340,3 +340,11 @@ async def test_cached_authors_give_the_same_records_as_a_list_of_every_write(
             time.now += 1
     assert await member.find(range(revision + 1)) == written
     assert len(member.paths("*.log")) > 1
+
+
+async def test_certificate_is_the_author_only_without_a_user(member: Member) -> None:
+    remote = Remote("10.0.0.1:5", is_tls=True, common_name="apiserver")
+    for revision, user in enumerate(["", "", "ann", ""], start=2):
+        member.log.record(revision, remote, user, 1, member.time.now)
+    users = await member.users(range(6))
+    assert list(users.values()) == ["cert:apiserver", "cert:apiserver", "ann", "cert:apiserver"]

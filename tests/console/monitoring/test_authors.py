@@ -7,14 +7,16 @@ from time import time
 
 import pytest
 from django.db.models import F
+from django.utils.timezone import now
 
 from console.audit_log import recorded
 from console.cluster_api import Writer
+from console.cluster_api.authors import RecordedAuthor
 from console.jobs.worker import Actor
 from console.models import Account, AuditRow, Authorship, Sample
 from console.monitoring.authors import changes_of
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
-from tests.console.support.pages import select, texts
+from tests.console.support.pages import plain, select, texts
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -78,3 +80,14 @@ def test_record_of_a_reused_revision_number_is_ignored(
 
 def test_time_without_any_record_is_called_unknown(cluster, store) -> None:
     assert changes_of(cluster, [2**40])[2**40].precision == "unknown"
+
+
+def test_certificate_is_shown_with_its_address_and_found_by_both(
+    as_editor, store, prefix, monkeypatch
+) -> None:
+    revision = store.put(prefix, b"v")
+    recorded = {revision: RecordedAuthor(now(), "cert:apiserver", "10.0.0.7")}
+    monkeypatch.setattr("console.monitoring.authors.recorded_authors", lambda *_: recorded)
+    for author in ("", "cert:apiserver", "10.0.0.7"):
+        page = as_editor.get("/c/one/history", {"prefix": prefix.decode(), "author": author})
+        assert "by cert:apiserver from 10.0.0.7" in plain(page.text)
