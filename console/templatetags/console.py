@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 import shlex
 from datetime import UTC, datetime
-from hashlib import blake2s
+from hashlib import sha256
 from typing import Any
 
 from django import template
@@ -96,7 +96,7 @@ def highlight(found: Excerpt, is_value: bool = False) -> SafeString:
 @register.filter
 def path_id(path: bytes) -> str:
     """Return an HTML id for a key or folder. Related elements add a suffix, such as `-row`."""
-    return f"t{blake2s(path, digest_size=8).hexdigest()}"
+    return f"t{sha256(path).hexdigest()[:16]}"
 
 
 @register.filter

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
-from hashlib import blake2b
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -339,7 +339,7 @@ class Plan:
         changed."""
         query = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_sql_list(page)})"
         numbers = self._value(f"SELECT group_concat(number) FROM ({query})") or ""
-        return blake2b(numbers.encode(), digest_size=12).hexdigest()
+        return sha256(numbers.encode()).hexdigest()[:24]
 
     @contextmanager
     def applying(self, page: Sequence[int], ticked: Sequence[int], digest: str) -> Iterator[bool]:

@@ -16,7 +16,7 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from hashlib import blake2b
+from hashlib import sha256
 from typing import IO, Any, Protocol
 
 import yaml
@@ -159,7 +159,7 @@ def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
 
 def key_digest(key: bytes) -> bytes:
     """Return a 16-byte hash of a key. A set of hashes needs less memory than a set of long keys."""
-    return blake2b(key, digest_size=16).digest()
+    return sha256(key).digest()[:16]
 
 
 def _read_ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
