@@ -310,6 +310,16 @@
   });
 
   // --- keyboard ----------------------------------------------------------------------------------
+  // While an input method composes a word, its keys are no shortcuts. Safari ends the composition
+  // before the last key, which then has only the code 229.
+  addEventListener(
+    "keydown",
+    (event) => {
+      if (event.isComposing || event.keyCode === 229) event.stopPropagation();
+    },
+    true,
+  );
+
   let goPressedAt = -Infinity;
   document.addEventListener("keydown", (event) => {
     if (event.key === "Escape") {

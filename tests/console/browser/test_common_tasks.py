@@ -197,3 +197,20 @@ def test_expired_session_redirects_to_the_sign_in_page(tab: Visit) -> None:
     page.get_by_role("searchbox").fill("/app/")
     expect(page.get_by_role("button", name="Sign in")).to_be_visible()
     tab.ignore_errors("401 .Unauthorized")
+
+
+def test_keys_of_an_input_method_are_no_shortcuts(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local/keys")
+    search = page.locator("#search-text")
+    search.focus()
+    for key in ("ArrowDown", "Escape"):
+        search.dispatch_event("keydown", {"key": key, "isComposing": True, "bubbles": True})
+        expect(search).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(search).not_to_be_focused()
+
+
+def test_keys_and_values_are_not_offered_for_translation(tab: Visit) -> None:
+    tab.open("/c/local/key?key=/app/config")
+    assert not tab.page.locator("pre.value").evaluate("element => element.translate")
