@@ -250,7 +250,40 @@
     });
   }, 1000);
 
-  // --- live regions: use the WebSocket, and poll while it is closed ------------------------------
+  // --- a silent WebSocket is replaced, and its element gets the event `live:silent` ---------------
+  // The console sends a message at least every 10 s. The silence is counted in ticks, because a
+  // clock would also count the time for which the browser has suspended the page.
+  const TICK_MS = 1000;
+  const SILENT_TICKS_MAX = 20;
+  const socketElement = document.querySelector("[ws-connect]"); // a page has at most one
+  let silentTicks = 0;
+  let isSocketClosed = false;
+  let opened = null; // the details of `htmx:wsOpen`
+  document.addEventListener("htmx:wsConnecting", () => {
+    silentTicks = 0;
+    isSocketClosed = false;
+    opened = null;
+  });
+  document.addEventListener("htmx:wsOpen", ({ detail }) => {
+    opened = detail;
+  });
+  document.addEventListener("htmx:wsAfterMessage", () => {
+    silentTicks = 0;
+  });
+  document.addEventListener("htmx:wsClose", () => {
+    isSocketClosed = true;
+  });
+  setInterval(() => {
+    if (!socketElement?.isConnected || isSocketClosed || ++silentTicks < SILENT_TICKS_MAX) return;
+    silentTicks = 0;
+    htmx.trigger(socketElement, "live:silent");
+    if (!opened) return; // the browser ends a handshake that hangs
+    // A silent socket needs a minute to close, and its close must not end the next socket.
+    opened.event.target.onclose = null;
+    opened.socketWrapper.reconnect();
+  }, TICK_MS);
+
+  // --- live regions: use the WebSocket, and poll while it delivers nothing -----------------------
   const POLL_MS = 5000;
   let pollTimer = null;
 
@@ -268,14 +301,18 @@
     }, POLL_MS);
   }
   // A page that manages its socket itself has no `data-live-source`.
-  document.addEventListener("htmx:wsOpen", (event) => {
-    if (!event.target.matches("[data-live-source]")) return;
+  document.addEventListener("htmx:wsAfterMessage", ({ target }) => {
+    if (!target.matches("[data-live-source]")) return;
     clearInterval(pollTimer);
     pollTimer = null;
-    setLiveState(event.target, "on", "live");
+    setLiveState(target, "on", "live");
+    htmx.trigger(target.dataset.livePoll, "live:result");
   });
-  document.addEventListener("htmx:wsAfterMessage", ({ target }) => {
-    if (target.dataset.livePoll) htmx.trigger(target.dataset.livePoll, "live:result");
+  // Only a request shows whether the console or just this socket is at fault.
+  document.addEventListener("live:silent", ({ target }) => {
+    if (!target.matches("[data-live-source]") || pollTimer) return;
+    poll(target);
+    htmx.trigger(target.dataset.livePoll, "poll");
   });
   document.addEventListener("htmx:wsClose", (event) => {
     if (!event.target.matches("[data-live-source]")) return;

@@ -8,10 +8,6 @@
   const RETRY_MS = 2000;
   const RETRY_FULL_MS = 10_000;
   const ANNOUNCE_MS = 10_000;
-  // The console sends a message at least every 10 s. The silence is counted in ticks, because a
-  // clock would also count the time for which the browser has suspended the page.
-  const TICK_MS = 5000;
-  const SILENT_TICKS_MAX = 6;
   // Close codes after which the htmx extension reconnects automatically.
   const RETRIED = [1006, 1011, 1012, 1013];
   const STOPPED = {
@@ -25,8 +21,6 @@
   };
   let isFull = false;
   let socket = null;
-  let connection = null; // the WebSocket itself
-  let silentTicks = 0;
 
   htmx.config.wsReconnectDelay = (attempts) =>
     Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
@@ -51,20 +45,14 @@
     htmx.trigger("[data-watch]", "live:result", { failure });
   }
 
-  setInterval(() => {
-    if (connection?.readyState !== WebSocket.OPEN || ++silentTicks <= SILENT_TICKS_MAX) return;
+  document.addEventListener("live:silent", (event) => {
+    if (!isWatchEvent(event)) return;
     showStatus("poll", "no response");
     reportFailure("The console doesn't respond.");
-    // A silent socket needs a minute to close, and its close must not end the next socket.
-    connection.onclose = null;
-    socket.reconnect();
-  }, TICK_MS);
-
+  });
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
-    connection = event.detail.event.target;
-    silentTicks = 0;
     if (!isFull) showStatus("poll", "connecting");
     all("[data-without-script]").forEach((element) => {
       element.hidden = true;
@@ -92,7 +80,6 @@
   document.addEventListener("htmx:wsAfterMessage", (event) => {
     if (!isWatchEvent(event)) return;
     isFull = false;
-    silentTicks = 0;
     reportFailure("");
     while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 
-from playwright.sync_api import Browser, expect
+import pytest
+from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from tests.console.support.browser import Visit, expect_state, expect_success, visit
 from tests.console.support.hostile import KEYS
@@ -113,6 +114,35 @@ def test_without_websockets_the_overview_is_polled(tab: Visit, served_store: Sto
     revision = served_store.put(b"/polled", b"v")
     page.clock.run_for(6000)
     expect(page.locator("#figures")).to_contain_text(str(revision))
+
+
+@pytest.mark.parametrize("was_live", [True, False])
+def test_overview_with_a_silent_socket_is_polled_until_a_socket_delivers(
+    tab: Visit, served_store: Store, was_live: bool
+) -> None:
+    page = tab.page
+    servers: list[WebSocketRoute] = []
+    is_silent = not was_live
+
+    def forward(socket: WebSocketRoute) -> None:
+        if not is_silent:
+            servers.append(socket.connect_to_server())
+
+    page.route_web_socket(re.compile("/ws/"), forward)
+    page.clock.install()
+    tab.open("/c/local")
+    if was_live:
+        expect(page.locator("#live-chip")).to_have_text("live")
+        is_silent = True
+        servers[0].on_message(lambda message: None)
+    revision = served_store.put(b"/silent", b"v")
+    page.clock.run_for(21_000)
+    expect(page.locator("#live-chip")).to_have_text("every 5 s")
+    expect(page.locator("#figures")).to_contain_text(str(revision))
+    expect(page.locator("#stalled")).to_be_empty()
+    is_silent = False
+    page.clock.run_for(21_000)
+    expect(page.locator("#live-chip")).to_have_text("live")
 
 
 def test_editing_keys_and_changing_the_theme_work_without_javascript(
