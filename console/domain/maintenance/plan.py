@@ -140,3 +140,8 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     if len(answered) == 1:
         return "ok", "There is only one member, so there is nothing to compare."
     return "ok", f"All {len(answered)} members hold the same data."
+
+
+def revision_text(revision: int) -> str:
+    """Return a revision in groups of three digits, as pages show numbers: 3 138."""
+    return f"{revision:,}".replace(",", "\N{NO-BREAK SPACE}")

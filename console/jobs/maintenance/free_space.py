@@ -23,7 +23,13 @@ from console.cluster_api import (
     membership,
 )
 from console.domain.byte_size import bytesize
-from console.domain.maintenance.plan import Sizes, next_to_defragment, problems, successor
+from console.domain.maintenance.plan import (
+    Sizes,
+    next_to_defragment,
+    problems,
+    revision_text,
+    successor,
+)
 from console.domain.maintenance.sizes import forecast
 from console.domain.maintenance.space import Space
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
@@ -181,7 +187,7 @@ class FreeSpace(Worker):
         with self._audited("compact", f"revision {revision}", command) as row:
             self._requests.compact(revision)
             row.revision_after = revision
-        return f"Removed the history before revision {revision:,}."
+        return f"Removed the history before revision {revision_text(revision)}."
 
     def _defragment_members(self) -> None:
         may_move_leader = len(self._members) > 1

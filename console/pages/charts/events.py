@@ -6,7 +6,7 @@ the measurements of one member in one slot."""
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -87,15 +87,26 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
     rows = AuditRow.objects.filter(MAINTENANCE_FILTER, cluster=cluster, at__range=period)
     changes = LeaderChange.objects.filter(cluster=cluster, second__range=(span.first, span.until))
     events = []
-    for row in rows[:EVENTS_MAX]:
-        second = int(row.at.timestamp())
-        events.append(Event(second, second, "info", _action_label(row), row.account_name))
+    for group in _grouped_by_defragmentation(rows[:EVENTS_MAX]):
+        first = min(group, key=lambda row: row.at)
+        name = _action_label(first) if len(group) == 1 else f"Defragment {len(group)} members"
+        second = int(first.at.timestamp())
+        events.append(Event(second, second, "info", name, first.account_name))
     for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
         name = arrows_in_order(f"Leader {change.before} → {change.after}")
         if change.before == change.after:
             name = f"Leader {change.after} re-elected"
         events.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
     return events
+
+
+def _grouped_by_defragmentation(rows: Iterable[AuditRow]) -> list[list[AuditRow]]:
+    """Put the defragmentations of one job into one group, and each other row into its own."""
+    groups: dict[object, list[AuditRow]] = {}
+    for row in rows:
+        job = re.search(r"job \d+$", row.detail) if row.action == "defragment member" else None
+        groups.setdefault(job[0] if job else row.pk, []).append(row)
+    return list(groups.values())
 
 
 def _alert_label(alert: Alert) -> str:

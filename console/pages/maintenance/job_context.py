@@ -30,7 +30,8 @@ LEVELS = {
     "interrupted": "warn",
 }
 """The severity with which each state of a job or a step is displayed."""
-
+OPTIONAL_COLUMNS = ("total", "detail", "before_bytes", "expected_bytes", "after_bytes")
+"""The attributes of a step that are shown only if at least one step has a value."""
 
 RESULT_LINKS: dict[str, tuple[str, str]] = {
     Job.Kind.SPACE: ("Maintenance", "maintenance"),
@@ -153,6 +154,7 @@ def job_context(job: Job) -> dict[str, Any]:
         "state": state,
         "level": LEVELS.get(state, ""),
         "steps": steps,
+        "columns": {name for name in OPTIONAL_COLUMNS if any(getattr(s, name) for s in steps)},
         "steps_done": sum(1 for step in steps if step.state == "done"),
         "percent": int(100 * sum(step.completed_fraction for step in steps) / len(steps))
         if steps

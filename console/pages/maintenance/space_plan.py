@@ -18,7 +18,7 @@ from django.http import HttpRequest
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied
-from console.domain.maintenance.plan import Sizes, in_order, problems, stops_writes
+from console.domain.maintenance.plan import Sizes, in_order, problems, revision_text, stops_writes
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.space import Space
 from console.domain.paging import EVERYTHING
@@ -207,9 +207,13 @@ class SpacePlan:
         members_text = self.members[0].label if count == 1 else f"{count} members"
         if not self.revision:
             return f"Defragment {members_text}"
-        if not self.members:
-            return f"Compact at {self.revision:,}"
-        return f"Compact at {self.revision:,} and defragment {members_text}"
+        compact = f"Compact at {revision_text(self.revision)}"
+        return f"{compact} and defragment {members_text}" if self.members else compact
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the plan removes no history, and lets writes continue."""
+        return not (self.revision or self.stops_writes)
 
     @property
     def sizes(self) -> list[tuple[Member, int, int | None]]:

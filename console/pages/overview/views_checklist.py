@@ -92,5 +92,10 @@ def _steps(request: ConsoleRequest) -> list[ChecklistItem]:
             lambda: auth.is_enabled(reader),
         ),
     ]
-    is_hidden = {"sample_data": cluster.is_production, "recipients": not request.user.is_admin}
+    states = {step.name: step.state for step in steps}
+    needs_no_samples = states["new_key"] == "done" and states["sample_data"] != "done"
+    is_hidden = {
+        "sample_data": cluster.is_production or needs_no_samples,
+        "recipients": not request.user.is_admin,
+    }
     return [step for step in steps if not is_hidden.get(step.name)]

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
+from console.domain.maintenance.plan import revision_text
 from kvserver.admin.snapshot_files import backup_status
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import rpc_pb2
@@ -308,7 +309,7 @@ def test_user_can_compare_members_analyze_sizes_and_compact_by_keyboard(
     expect(page.locator("#prefixes")).to_contain_text("/keyboard/")
     keys.go("m", "Maintenance")
     keys.field("Keep the history from", str(revision - 1))
-    title = f"Compact at {revision - 1:,}"
+    title = f"Compact at {revision_text(revision - 1)}"
     expect(page.locator("#outcome a")).to_contain_text(title)
     keys.link(title)
     keys.confirm(title)

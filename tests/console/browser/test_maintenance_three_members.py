@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from console.domain.maintenance.plan import revision_text
 from console.domain.maintenance.preflight import MEANINGS
 from kvserver.admin.snapshot_files import backup_status
 from kvserver.client import CallFailed, Client, ClientConfig
@@ -107,7 +108,7 @@ def test_compaction_uses_the_revision_that_was_typed(tab: Visit, store) -> None:
     tab.open(MAINTENANCE_URL)
     page.get_by_role("checkbox", name="Defragment").uncheck()
     page.get_by_label("Keep the history from").fill(str(revision))
-    expect(page.locator("#outcome a")).to_have_text(f"Compact at {revision:,}…")
+    expect(page.locator("#outcome a")).to_have_text(f"Compact at {revision_text(revision)}…")
     tab.assert_accessible_in_all_layouts()
     page.locator("#outcome a").click()
     deleted_url = page.get_by_role("link", name="Keys deleted until then").get_attribute("href")
@@ -116,7 +117,7 @@ def test_compaction_uses_the_revision_that_was_typed(tab: Visit, store) -> None:
     page.keyboard.press("Shift+Tab")
     page.keyboard.press("Enter")
     expect_job(page)
-    expect(page.locator("#job")).to_contain_text(f"before revision {revision:,}")
+    expect(page.locator("#job")).to_contain_text(f"before revision {revision_text(revision)}")
 
 
 def disarm(store: Store) -> None:

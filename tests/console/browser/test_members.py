@@ -90,7 +90,7 @@ def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base:
     tab.open("/c/local")
     assert_down(page, "m2")
     # It may have been the leader: requests are lost until the others have elected another one.
-    expect(page.locator("#health-sentence")).to_contain_text(re.compile(r"Leader m[01]\b"))
+    expect(page.locator("#figures")).to_contain_text(re.compile(r"Leader\s+m[01]\b"))
     tab.open("/c/local")
     page.get_by_role("link", name="Replace a member").click()
     page.get_by_label("Member to replace").select_option(label="m2 · down")

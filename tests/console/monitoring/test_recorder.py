@@ -181,6 +181,16 @@ def test_event_label_has_no_url_and_names_its_member_once(
     assert event.name == label
 
 
+def test_defragmentations_of_one_job_have_one_label(offline_cluster: Cluster) -> None:
+    for name, job in ("m1", 7), ("m2", 7), ("m3", 7), ("m1", 17):
+        detail = f"9 to 5 bytes, job {job}"
+        AuditRow.objects.create(
+            cluster=offline_cluster, action="defragment member", target=name, detail=detail
+        )
+    events = change_events(offline_cluster, TimeSpan(0, int(time()) + 60, 60))
+    assert sorted(event.name for event in events) == ["Defragment 3 members", "Defragment m1"]
+
+
 @pytest.mark.parametrize(
     ("title", "members", "label"),
     [

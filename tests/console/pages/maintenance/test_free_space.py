@@ -274,3 +274,14 @@ def test_defragmentation_reports_its_progress(
     [row] = (writer := Writer(cluster)).health().rows
     assert maintenance.defragment(writer, row.member, 0, shares.append)
     assert shares[0] == 0.25
+
+
+def test_only_a_compaction_is_confirmed_in_red(db, tmp_path: Path) -> None:
+    with running_cluster(KEYDECK, tmp_path) as [server], closing(server.client()) as client:
+        revision = [Store(client).put(b"/k", b"v") for _ in range(3)][-1]
+        browser = operator_of(server)
+        assert select(browser.get(CONFIRMATION, {"defragment": "on"}), "button[value=start]")
+        assert not select(browser.get(CONFIRMATION, {"defragment": "on"}), ".danger-fill")
+        assert select(
+            browser.get(CONFIRMATION, {"compact": "on", "revision": revision}), ".danger-fill"
+        )

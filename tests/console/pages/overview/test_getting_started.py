@@ -81,7 +81,6 @@ def test_checklist_shows_progress_until_it_is_dismissed(
     steps = select(as_admin.get(CHECKLIST), "[data-step]")
     assert {step["data-step"]: step["data-progress"] for step in steps} == {
         "new_key": "done",
-        "sample_data": "open",
         "snapshots": "done",
         "recipients": "open",
         "enable_auth": "open",

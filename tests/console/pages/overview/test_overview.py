@@ -43,8 +43,8 @@ pytestmark = pytest.mark.also_on_etcd
 def test_overview_shows_a_healthy_single_member_cluster(as_viewer, store) -> None:
     text = as_viewer.get(reverse("overview", args=["one"])).text
     assert "1 of 1 healthy" in plain(text)
-    assert "Leader m0, term" in plain(text)
-    assert "No alarms." in plain(text)
+    assert "Leader m0 Term" in plain(text) and "Leader m0, term" not in plain(text)
+    assert "Alarms None" in plain(text) and "No alarms" not in plain(text)
 
 
 def test_overview_lists_alerts_and_the_sidebar_counts_those_that_fire(as_viewer, cluster) -> None:
