@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from math import inf
 from time import monotonic, time
+from typing import NamedTuple
 
 from django.db.models import Count, F, Max, Min, Q
 from django.utils.timezone import localtime
@@ -155,26 +156,34 @@ def sampled_revisions(cluster: Cluster) -> SampledRevisions:
     return sampled
 
 
-def revision_bounds(cluster: Cluster, health: Health, at: datetime, newest: int) -> tuple[int, int]:
-    """Return the lowest and the highest revision that may have been current at a time. The lowest
-    is 0 if the records don't go back that far. `newest` is the current revision, or 0. `health`
-    must be new, because the last sample may be older than a restore."""
+class RevisionBounds(NamedTuple):
+    """The lowest and the highest revision that may have been current at a time. `lowest` is 0 if
+    the records don't go back that far. `is_disputed` means that some records contradict both."""
+
+    lowest: int
+    highest: int
+    is_disputed: bool = False
+
+
+def revision_bounds(cluster: Cluster, health: Health, at: datetime, newest: int) -> RevisionBounds:
+    """Find the revisions that may have been current at a time. `newest` is the current revision, or
+    0. `health` must be new, because the last sample may be older than a restore."""
     recorded = recorded_revision(cluster, health, at)
     if recorded and recorded.revision:
-        return recorded.revision, recorded.latest
+        return RevisionBounds(recorded.revision, recorded.latest, recorded.is_disputed)
     latest = recorded.latest if recorded else newest
     sampled = sampled_revisions(cluster)
     statuses = [row.member.status for row in health.rows]
     states = [(status.revision, status.raft_index) for status in statuses if status]
     if health.leader and states and not sampled.continues(*max(states)):
-        return 0, latest
+        return RevisionBounds(0, latest)
     lowest, highest = sampled.bounds(at)
     highest = min(filter(None, (highest, latest)), default=0)
     if highest == 1:  # the empty store
-        return 1, 1
+        return RevisionBounds(1, 1)
     if 0 < highest < lowest:  # the samples contradict the cluster
-        return 0, highest
-    return lowest, highest
+        return RevisionBounds(0, highest)
+    return RevisionBounds(lowest, highest)
 
 
 class NoRevisionAtTime(Exception):
@@ -189,16 +198,22 @@ class RevisionAtTime:
     requested: datetime
     revision: int
     latest: int
+    is_disputed: bool = False
 
     @property
     def is_exact(self) -> bool:
-        return self.revision == self.latest
+        return self.revision == self.latest and not self.is_disputed
 
     @property
     def description(self) -> str:
         at = time_text(self.requested)
         if self.is_exact:
             return f"Revision {self.revision} was current at {at}."
+        if self.is_disputed:
+            return (
+                f"The revision at {at} is uncertain, because a member's clock was wrong for "
+                f"several writes. Using {self.revision}, according to the majority of the records."
+            )
         upper = f"at most {self.latest}" if self.latest else "maybe higher"
         return (
             f"The exact revision at {at} isn't known: it was at least {self.revision} and {upper}. "
@@ -223,7 +238,7 @@ def revision_at_time(
         raise NoRevisionAtTime(f"{at} is in the future.")
     if requested == now and newest:
         return RevisionAtTime(requested, newest, newest)
-    lowest, highest = revision_bounds(cluster, health, requested, newest)
+    lowest, highest, is_disputed = revision_bounds(cluster, health, requested, newest)
     if not lowest:
         raise NoRevisionAtTime(
             f"There is no record of the revision at {at}. Enter a revision or a later time."
@@ -233,7 +248,7 @@ def revision_at_time(
             f"Revision {lowest}, the last one recorded before {at}, has been compacted. The oldest "
             f"available revision is {compacted}."
         )
-    return RevisionAtTime(requested, lowest, highest)
+    return RevisionAtTime(requested, lowest, highest, is_disputed)
 
 
 def time_text(at: datetime) -> str:

@@ -218,5 +218,6 @@ def _bounds(request: ConsoleRequest, name: str, newest: int) -> Bounds | None:
         raise BadFilter(name, str(error)) from None
     if at >= now():
         return Bounds(newest + 1, newest)
-    lowest, highest = revision_bounds(request.cluster, request.reader.health(), at, newest)
-    return Bounds(lowest + 1, highest, lowest == highest)
+    health = request.reader.health()
+    lowest, highest, is_disputed = revision_bounds(request.cluster, health, at, newest)
+    return Bounds(lowest + 1, highest, lowest == highest and not is_disputed)

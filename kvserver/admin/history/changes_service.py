@@ -9,12 +9,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
 from kvserver.admin.fan_out import EndpointResult
 from kvserver.errors import Code
+from kvserver.platform.clock import SystemClock
 from kvserver.proto import changes_pb2
 
 REVISIONS_PER_CALL = 5000
@@ -25,6 +25,8 @@ SAMPLES = 500
 STEPS_MAX = 10
 """Limits a search among many contradictory times. A billion revisions normally take four steps."""
 CLOCK_SKEW_SECONDS_MAX = 5
+EARLIEST_SECONDS = 1_735_689_600
+"""The start of 2025. No member ran before, so an earlier time is from a clock that wasn't set."""
 
 
 class AdjacentChanges(NamedTuple):
@@ -35,6 +37,8 @@ class AdjacentChanges(NamedTuple):
     unknown: range
     """The revisions between `before` and `after`, whose times are missing or uncertain."""
     after: changes_pb2.Author | None
+    is_disputed: bool = False
+    """Whether the majority has overruled several records, which would give another result."""
 
     @property
     def revision(self) -> int:
@@ -72,9 +76,18 @@ def read_authors(ask: AskMembers, revisions: Iterable[int]) -> dict[int, changes
 
 def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> AdjacentChanges:
     """Find the revision that was current at a Unix time. `newest` is the cluster's current
-    revision. Raises `CallFailed` if no member returns its records."""
+    revision. Records with an impossible time are ignored, however many there are. Raises
+    `CallFailed` if no member returns its records."""
     changes = range(EMPTY_REVISION + 1, newest + 1)
-    return changes_around(wall_seconds, changes, partial(read_authors, ask))
+    # If this machine's clock isn't set either, the members' times may be all there is.
+    earliest = EARLIEST_SECONDS if wall_seconds >= EARLIEST_SECONDS else 0
+    latest = SystemClock().wall() + CLOCK_SKEW_SECONDS_MAX
+
+    def read_possible(revisions: Iterable[int]) -> dict[int, changes_pb2.Author]:
+        authors = read_authors(ask, revisions).values()
+        return {author.revision: author for author in authors if earliest <= author.time <= latest}
+
+    return changes_around(wall_seconds, changes, read_possible)
 
 
 def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, changes_pb2.Author]:
@@ -107,14 +120,20 @@ def changes_around(
             break
         authors.update(read(wanted))
         asked |= wanted
-        dated = _in_order([author for _, author in sorted(authors.items()) if author.time])
+        all_dated = [author for _, author in sorted(authors.items()) if author.time]
+        dated = _in_order(all_dated)
         # Both lists begin with the record that is furthest from the time.
         earlier = list(takewhile(lambda author: author.time < wall_seconds, dated))
         later = list(takewhile(lambda author: author.time >= wall_seconds, reversed(dated)))
         unknown = _between(earlier, later, revisions)
         before = earlier[-1] if earlier else None
         after = later[-1] if later else None
-        found = AdjacentChanges(before, unknown, after)
+        is_disputed = len(all_dated) - len(dated) > 1 and any(
+            (author.time < wall_seconds) != (author.revision < unknown.start)
+            for author in all_dated
+            if author.revision not in unknown
+        )
+        found = AdjacentChanges(before, unknown, after, is_disputed)
         # Also look past `before` and `after`: only their neighbours can show a wrong time.
         surroundings = _between(earlier[:-1], later[:-1], revisions)
         wanted = (_samples(unknown) | _samples(surroundings)) - asked

@@ -107,7 +107,13 @@ def parse_moment(text: str, *, is_since: bool = False) -> datetime:
 
 def _changes_around(members: Connection, moment: datetime) -> AdjacentChanges:
     with _author_requests(members) as ask:
-        return find_revision(ask, moment.timestamp(), members.client.revision())
+        around = find_revision(ask, moment.timestamp(), members.client.revision())
+    if around.is_disputed:
+        _print_note(
+            "Warning: the time is uncertain, because a member's clock was wrong for several "
+            "writes; using the majority of the records"
+        )
+    return around
 
 
 def _describe_change(change: changes_pb2.Author) -> str:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.admin.history.changes_service import AdjacentChanges, changes_around
-from kvserver.proto.changes_pb2 import Author
+from kvserver.admin.history.changes_service import AdjacentChanges, changes_around, find_revision
+from kvserver.proto.changes_pb2 import Author, AuthorsResponse
 
 READS_MAX = 12
 START = 1_800_000_000
@@ -101,3 +102,46 @@ def test_only_revisions_with_contradictory_times_are_uncertain(
 def test_write_dated_like_an_earlier_write_of_a_busy_cluster_is_ignored() -> None:
     found = search(START + 50.5, range(100), lambda n: START + (20 if n == 80 else n))
     assert (found.revision, found.latest) == (50, 50)
+
+
+def find(seconds: float, times: list[int], monkeypatch: pytest.MonkeyPatch) -> AdjacentChanges:
+    """Search records that begin at revision 2, one day after START."""
+    monkeypatch.setattr("kvserver.platform.clock.SystemClock.wall", lambda _: START + 86_400)
+
+    def ask(request):
+        authors = [Author(revision=n, time=times[n - 2]) for n in request.revisions]
+        return [SimpleNamespace(response=AuthorsResponse(authors=authors), failure=None)]
+
+    return find_revision(ask, seconds, len(times) + 1)
+
+
+@pytest.mark.parametrize("wrong_time", [60, START + 90_000])
+@pytest.mark.parametrize("position", [0, 1, 3, 4])
+def test_impossible_times_are_ignored_although_they_are_the_majority(
+    position: int, wrong_time: int, monkeypatch
+) -> None:
+    times = [START, START + 100, START + 200, START + 300]
+    times[position:position] = [wrong_time] * 20
+    found = find(START + 150, times, monkeypatch)
+    assert times[found.revision - 2] == START + 100
+    assert not (found.unknown or found.is_disputed)
+
+
+def test_clocks_that_were_never_set_still_give_times(monkeypatch) -> None:
+    assert find(150, [100, 200], monkeypatch).revision == 2
+
+
+@pytest.mark.parametrize(
+    ("minutes", "minute", "is_disputed"),
+    [
+        pytest.param([0, 61, 62, 63, 64, 5, 7], 6, True, id="the majority was an hour ahead"),
+        pytest.param([0, 61, 62, 63, 64, 5, 7], 70, False, id="after that hour"),
+        pytest.param([60, 61, 63, 4, 5, 6, 7, 68], 62, True, id="the majority was behind"),
+        pytest.param([60, 61, 63, 4, 65, 66], 62, False, id="a single write"),
+    ],
+)
+def test_result_is_disputed_if_several_overruled_records_would_change_it(
+    minutes: list[int], minute: int, is_disputed: bool, monkeypatch
+) -> None:
+    found = find(START + 60 * minute, [START + 60 * each for each in minutes], monkeypatch)
+    assert found.is_disputed == is_disputed

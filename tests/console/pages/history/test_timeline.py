@@ -189,7 +189,7 @@ def test_period_begins_with_the_first_change_after_its_time(
 ) -> None:
     before, after = store.put(prefix, b"1"), store.put(prefix, b"2")
     monkeypatch.setattr(
-        "console.pages.history.timeline.revision_bounds", lambda *_: (before, before)
+        "console.pages.history.timeline.revision_bounds", lambda *_: (before, before, False)
     )
     assert revisions(history(as_viewer, prefix, since="1 hour ago")) == [after]
     assert revisions(history(as_viewer, prefix, until="1 hour ago")) == [before]
