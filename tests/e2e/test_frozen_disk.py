@@ -15,6 +15,7 @@ from tests.support.chaos.disks import DISK_BYTES, Disk
 from tests.support.members.clusters import CALM, Cluster, cluster_of
 from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 from tests.support.tiers import require_root
+from tests.tools.cli.calling import call
 
 pytestmark = pytest.mark.system("host")
 
@@ -87,3 +88,22 @@ def test_leader_with_a_hanging_disk_hands_over_and_still_answers(
             request = changes_pb2.AuthorsRequest(revisions=[revision])
             (author,) = client.read(lambda stubs: stubs.changes.Authors, request).authors
         assert author.address
+
+
+@pytest.mark.parametrize("disk", ["file system"], indirect=True)
+def test_frozen_author_log_only_makes_blame_incomplete(
+    tmp_path: Path, disk: tuple[Path, Path]
+) -> None:
+    directory, mount_point = disk
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 2, starts=False) as cluster:
+        member = cluster[0].process.data_dir / "member"
+        member.mkdir(parents=True)
+        (member / "authors").symlink_to(directory)
+        cluster.start()
+        endpoints = f"--endpoints={cluster[1].process.client_url}"
+        with frozen(mount_point):
+            cluster[0].put(b"k", b"v")
+            blame = call(endpoints, "blame", "k")
+            assert blame.code == 0 and "didn't return its authors" in blame.err
+            cluster[0].put(b"k", b"again")
+        assert call(endpoints, "blame", "k").out.count("127.0.0.1") == 2

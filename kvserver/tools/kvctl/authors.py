@@ -11,15 +11,15 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 
+from kvserver.admin.fan_out import EndpointResult
 from kvserver.admin.history.changes_service import (
     AdjacentChanges,
     AskMembers,
     find_revision,
     read_authors,
 )
-from kvserver.client import CallFailed
+from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import BadTime, format_time, parse_time
@@ -31,6 +31,8 @@ NOT_RECORDED = (
     "these endpoints don't report who changed a key or when: only Keydeck members do, not "
     "etcd or its gRPC proxy"
 )
+LOOKUP_FAILURES = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED, Code.INTERNAL)
+"""The errors of a running member that can't read its records, as when its disk hangs."""
 
 
 def authors_of(members: Connection, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
@@ -43,8 +45,22 @@ def authors_of(members: Connection, revisions: Iterable[int]) -> Mapping[int, ch
 
 @contextmanager
 def _author_requests(members: Connection) -> Iterator[AskMembers]:
+    reported: set[Endpoint] = set()
+
+    def ask(request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
+        results = members.fan_out(lambda stubs: stubs.changes.Authors, request)
+        for result in results:
+            failure = result.failure
+            if failure and failure.code in LOOKUP_FAILURES and result.endpoint not in reported:
+                reported.add(result.endpoint)
+                _print_note(
+                    f"Warning: {result.endpoint} didn't return its authors ({failure.reason}); "
+                    "the result may be incomplete"
+                )
+        return results
+
     try:
-        yield partial(members.fan_out, lambda stubs: stubs.changes.Authors)
+        yield ask
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             raise CommandFailed(NOT_RECORDED) from None
