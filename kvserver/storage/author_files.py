@@ -111,6 +111,8 @@ class AuthorFiles:
             self._write("json", new_authors)
             self._write("log", _encode(batch, numbers_in_file))
         except BaseException:
+            if self._current_file == batch.first_revision:
+                self._delete(self._current_file)  # or empty files would displace the older ones
             self._current_file = 0  # the file may lack some authors, or end in half a record
             raise
 
@@ -139,8 +141,8 @@ class AuthorFiles:
         self._next_number = 0
         # After a crash, files with this name may exist, and have other author numbers.
         self._write("log", b"", "wb")
-        self._first_revisions.add(first_revision)
         self._write("json", b"", "wb")
+        self._first_revisions.add(first_revision)
         # Leave room for the new file to become full. The size limit never deletes the new file (age
         # 0) or the previous file (age 1).
         bytes_left = (FULL_FILES_MAX - 1) * self._file_bytes_max
@@ -173,7 +175,7 @@ class AuthorFiles:
                 os.unlink(self._path(first_revision, extension))
             except OSError:
                 continue
-        self._first_revisions.remove(first_revision)
+        self._first_revisions.discard(first_revision)
 
     def _is_oldest_file_expired(self, now_seconds: int) -> bool:
         """Whether all records in the oldest log file are older than the retention time."""
@@ -205,7 +207,8 @@ class AuthorFiles:
         recorded_revisions = entries[::2]
         try:
             with open(self._path(first_revision, "json"), encoding="utf-8") as file:
-                authors = [_parse_author(line) for line in file]
+                # A full disk can leave half a line, which no record refers to.
+                authors = [_parse_author(line) for line in file if line.endswith("\n")]
         except (OSError, ValueError):
             return []
         result = []

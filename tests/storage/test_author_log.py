@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 import struct
 import threading
@@ -14,7 +15,14 @@ import pytest
 
 from kvserver.errors import RequestError
 from kvserver.observability.logs import Logger
-from kvserver.storage.author_files import ENTRY_BYTES, FULL_FILES_MAX, Author, AuthorFiles, Batch
+from kvserver.storage.author_files import (
+    ENTRY_BYTES,
+    FILES_MAX,
+    FULL_FILES_MAX,
+    Author,
+    AuthorFiles,
+    Batch,
+)
 from kvserver.storage.author_log import QUEUED_LOOKUPS_MAX, QUEUED_RECORDS_MAX, AuthorLog
 from kvserver.transport.remote import Remote
 from tests.support.members.in_process import Lines
@@ -348,3 +356,19 @@ async def test_certificate_is_the_author_only_without_a_user(member: Member) -> 
         member.log.record(revision, remote, user, 1, member.time.now)
     users = await member.users(range(6))
     assert list(users.values()) == ["cert:apiserver", "cert:apiserver", "ann", "cert:apiserver"]
+
+
+async def test_full_disk_loses_no_earlier_records(member: Member) -> None:
+    member.write(2, "a", "ann")
+    assert await member.find([2])
+    write = member.files._write
+
+    def write_half(extension: str, data: bytes, *mode: str) -> None:
+        write(extension, data[: len(data) // 2], *mode)
+        if data:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    member.files._write = write_half
+    for revision in range(3, 2 * FILES_MAX):
+        member.write(revision, "b", "bob")
+    assert await member.users(range(2 * FILES_MAX)) == {2: "ann"}
