@@ -10,6 +10,7 @@ import asyncio
 import gc
 import os
 import random
+import shutil
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
@@ -90,7 +91,11 @@ class MemberServer:
         gc.disable()  # until `freeze_gc`
         try:
             self._listeners = Listeners(config, self._clock, log)
+            is_new_or_restored = read_record(self._fs, self._layout.member) is None
             self._recovered = self._recover()
+            if is_new_or_restored:
+                # A restore reuses revisions, so older records would name the wrong authors.
+                shutil.rmtree(self._layout.authors, ignore_errors=True)
             self._build()
         except BaseException as error:
             gc.enable()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import socket
 from pathlib import Path
 
@@ -250,3 +251,12 @@ async def test_empty_wal_volume_is_damage_only_after_the_operator_confirms_it(
     (wal / "lost.damaged").touch()
     with pytest.raises(DamagedLog):
         await start()
+
+
+async def test_authors_that_were_copied_to_other_data_are_deleted(tmp_path: Path) -> None:
+    async with running(tmp_path / "old") as member:
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
+    shutil.copytree(tmp_path / "old/member/authors", tmp_path / "new/member/authors")
+    for name, count in ("old", 1), ("new", 0):
+        async with running(tmp_path / name) as member:
+            assert len(await member.server._core.storage.authors.find([2])) == count
