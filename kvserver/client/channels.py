@@ -88,6 +88,12 @@ class Channels:
             self._close_unused()
             return stubs
 
+    def current(self) -> list[Stubs]:
+        """Return the open channels to the current member, for all event loops."""
+        with self._lock:
+            routes = self._routes.items()
+            return [stubs for (route, _), stubs in routes if isinstance(route, CurrentChannel)]
+
     def take_new(self, endpoint: Endpoint, loop: Loop = None) -> Stubs:
         """Like `take`, but open a channel that no other call uses."""
         with self._lock:

@@ -33,6 +33,7 @@ from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.key_ranges import Text, prefix_end, to_bytes
 from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Session, repeat
+from kvserver.client.stubs import lock_check
 from kvserver.client.transport import Transport
 from kvserver.client.txn import Compare, Get, Put, Txn, txn_request
 from kvserver.client.waiting import (
@@ -747,7 +748,7 @@ class _LockBase(_Holder):
     async def _read_queue(self, place: Session, answer_by: float) -> Any:
         check = txn_request(Txn((place.guard,)))
         check.success.add(request_range=self._newest_keys_request(place.revision))
-        return await repeat(self._client, lambda c: c.read(_txn, check), answer_by)
+        return await repeat(self._client, lambda c: c.read(lock_check, check), answer_by)
 
     def _newest_keys_request(self, revision_max: int = 0) -> rpc.RangeRequest:
         """The request for the newest two keys of the queue: a waiter and its predecessor."""

@@ -254,8 +254,7 @@ class Session:
         return True
 
     async def _keep_alive(self) -> None:
-        if self.ttl_seconds / RENEWALS_PER_TTL > KEEP_OPEN_SECONDS:
-            self._keeper.start(self._keeper.keep_connection_open)
+        self._keeper.start(self._keeper.keep_connections_open)
         failures = 0
         granted_at = self.expires_at - self.ttl_seconds
         due_at = granted_at + self.ttl_seconds / RENEWALS_PER_TTL
@@ -376,7 +375,7 @@ class Session:
 
 class Keeper(Background):
     """The thread that renews and revokes a client's leases. Each job is a method of a `Session`,
-    except `keep_connection_open`."""
+    except `keep_connections_open`."""
 
     def __init__(self, transport: Transport) -> None:
         super().__init__()
@@ -385,13 +384,13 @@ class Keeper(Background):
         self.unchecked: dict[Session, None] = {}
         """The sessions of held locks whose keys haven't been checked since the last renewal."""
 
-    async def keep_connection_open(self) -> None:
-        """Use the connection regularly, until no lease is left. One job serves all leases."""
+    async def keep_connections_open(self) -> None:
+        """Use the connections regularly, until no lease is left. One job serves all leases."""
         due_at = monotonic() + KEEP_OPEN_SECONDS
         while sessions := [session for session in self._sessions() if not session.is_lost]:
             for session in sessions:
                 while not await session.wait_lost(due_at):
-                    self._transport.keep_connection_open()
+                    self._transport.keep_connections_open()
                     due_at = monotonic() + KEEP_OPEN_SECONDS
 
     async def finish_revocations(self, seconds: float) -> None:

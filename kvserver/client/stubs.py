@@ -130,8 +130,8 @@ def renewal_at_proxy(stubs: Stubs) -> Any:
 
 
 def lock_check(stubs: Stubs) -> Any:
-    """Select the method that checks the keys of held locks. Unlike other reads, the check is sent
-    on the connection that renews their leases."""
+    """Select the method that checks the keys of locks. Unlike other reads, the check is sent on the
+    connection that renews their leases, which is certain to be open."""
     return stubs.kv.Txn
 
 

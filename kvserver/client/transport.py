@@ -6,8 +6,8 @@ member; this is called a *move*. Whether a call is repeated depends on its kind:
 - A read is sent again if the member fails, or after a move.
 - A write is sent only to a member that has recently shown that it has a quorum. It is sent again
   only if the error proves that the write wasn't executed.
-- A lease renewal, a check of held locks or a sign-in is sent again at intervals, without cancelling
-  the earlier calls. The first response is used."""
+- A lease renewal, a check of a lock or a sign-in is sent again at intervals, without cancelling the
+  earlier calls. The first response is used."""
 
 from __future__ import annotations
 
@@ -251,13 +251,25 @@ class Transport:
                     return
         self.monitor.request_check()
 
-    def keep_connection_open(self) -> None:
-        """Send a small request on the connection that renews leases, and ignore the result.
+    def keep_connections_open(self) -> None:
+        """Send a small request on each connection to the current member, and ignore the results.
 
-        Call this every `KEEP_OPEN_SECONDS` between two renewals. Otherwise the idle connection is
-        closed, and the next renewal depends on DNS."""
-        with suppress(CallFailed):  # the client is closed, or has just moved
-            self._start(CurrentChannel.CONTROL, lambda s: s.kv.Txn, IDENTIFY, PROBE_SECONDS, ())
+        Call this every `KEEP_OPEN_SECONDS` while a lease is held. Otherwise idle connections are
+        closed, and the next renewal or guarded write depends on DNS."""
+
+        def use(stubs: Stubs) -> None:
+            with suppress(CallFailed), self._converting_closed_errors(stubs):
+                if stubs.loop:
+                    stubs.kv.Txn(IDENTIFY, timeout=PROBE_SECONDS)
+                else:
+                    self._start(stubs, lambda s: s.kv.Txn, IDENTIFY, PROBE_SECONDS, ())
+
+        for stubs in self._channels.current():
+            if stubs.loop is None:
+                use(stubs)
+            elif stubs.loop.is_running():
+                with suppress(RuntimeError):  # the loop has just been closed
+                    stubs.loop.call_soon_threadsafe(use, stubs)
 
     async def _send_limited(
         self, request: Any, send: Callable[[Metadata], Awaitable[T]], deadline: float

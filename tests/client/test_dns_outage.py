@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from kvserver.client import Client, stubs
+from kvserver.client import Client, Put, stubs
 from kvserver.client.sessions import Keeper
 from kvserver.client.transport import Transport
 from tests.support.members.clusters import cluster_of
@@ -28,14 +28,14 @@ IDLE_USES = 25
 
 @pytest.fixture
 def uses(monkeypatch: pytest.MonkeyPatch) -> list[Transport]:
-    """The calls of `keep_connection_open`. Unused connections close after one to two seconds."""
+    """The calls of `keep_connections_open`. Unused connections close after one to two seconds."""
     options = dict(stubs.OPTIONS) | {"grpc.client_idle_timeout_ms": 1000}
     monkeypatch.setattr(stubs, "OPTIONS", tuple(options.items()))
     monkeypatch.setattr("kvserver.client.sessions.KEEP_OPEN_SECONDS", 0.1)
     monkeypatch.setattr("kvserver.tools.kvctl.leases.KEEP_OPEN_SECONDS", 0.1)
     calls: list[Transport] = []
-    real = Transport.keep_connection_open
-    monkeypatch.setattr(Transport, "keep_connection_open", lambda t: (calls.append(t), real(t)))
+    real = Transport.keep_connections_open
+    monkeypatch.setattr(Transport, "keep_connections_open", lambda t: (calls.append(t), real(t)))
     return calls
 
 
@@ -59,13 +59,29 @@ def name(server: ServerProcess, tmp_path: Path) -> Iterator[Path]:
         yield link
 
 
-def test_lock_with_a_long_ttl_is_still_held_at_its_release(
+def test_lock_with_a_long_ttl_can_still_be_used_and_released(
     name: Path, uses: list[Transport], connect
 ) -> None:
     etcd = connect(f"unix://{name}", timeout_seconds=10)
-    with etcd.lock("lock", ttl_seconds=600):  # raises LockLost if the key can't be checked
+    with etcd.lock("lock", ttl_seconds=600) as lock:  # raises LockLost if the check fails
         name.unlink()
         wait_until(lambda: len(uses) > IDLE_USES, SECONDS_MAX, "idle connections are closed")
+        assert etcd.txn([lock.guard], [Put("key", "value")]).succeeded
+
+
+def test_waiter_gets_the_lock(
+    server: ServerProcess, name: Path, uses: list[Transport], connect
+) -> None:
+    etcd = connect(f"unix://{name}", timeout_seconds=10)
+    with Client(server.client_url) as other, ThreadPoolExecutor() as threads:
+        with other.lock("lock", ttl_seconds=600):
+            lock = etcd.lock("lock", ttl_seconds=600)
+            acquired = threads.submit(lock.acquire, timeout_seconds=20)
+            wait_until(lambda: len(uses) > 10, SECONDS_MAX, "the waiter watches the lock")
+            name.unlink()
+            wait_until(lambda: len(uses) > 3 * IDLE_USES, SECONDS_MAX, "idle connections close")
+        assert acquired.result()
+    assert lock.release()
 
 
 def test_one_job_keeps_the_connection_of_all_leases_and_ends_with_the_last(

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partialmethod
 from itertools import count, takewhile
 
 import pytest
@@ -113,10 +114,10 @@ def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, c
 
 def test_lock_survives_a_killed_leader_at_each_step(three: Cluster, urls, monkeypatch) -> None:
     """The steps are the grant, joining the queue, the check after the wait, and the release."""
+    monkeypatch.setattr(Transport, "keep_connections_open", lambda _: None)  # also a TxnRequest
     steps = ["LeaseGrantRequest", "TxnRequest", "TxnRequest", "LeaseRevokeRequest"]
-    real = Transport._call
 
-    def call(self, endpoint, method, request, *rest):
+    def call(self, real, endpoint, method, request, *rest):
         if self is etcd.transport and steps[:1] == [type(request).__name__] and not is_repeated:
             is_repeated.append(steps.pop(0))
             three.start()
@@ -132,7 +133,8 @@ def test_lock_survives_a_killed_leader_at_each_step(three: Cluster, urls, monkey
     real_write = Transport.write
     with Client(urls, timeout_seconds=SECONDS_MAX) as etcd, Client(urls) as other:
         other.put("steps/holder", "")
-        monkeypatch.setattr(Transport, "_call", call)
+        monkeypatch.setattr(Transport, "_call", partialmethod(call, Transport._call))
+        monkeypatch.setattr(Transport, "_start", partialmethod(call, Transport._start))
         monkeypatch.setattr(Transport, "write", write)
         lock = etcd.lock("steps", ttl_seconds=600)
         with ThreadPoolExecutor() as pool:

@@ -150,5 +150,5 @@ def _wait_connected(connection: Connection, seconds: float) -> None:
     until = monotonic() + seconds
     while until - monotonic() > KEEP_OPEN_SECONDS:
         threading.Event().wait(KEEP_OPEN_SECONDS)
-        connection.client.transport.keep_connection_open()
+        connection.client.transport.keep_connections_open()
     threading.Event().wait(until - monotonic())
