@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, ClassVar
 
 from django.conf import settings
@@ -21,6 +22,8 @@ from console.domain.byte_text import is_plain
 from console.domain.roles import Role
 
 NAME_LENGTH_MAX = 150
+SILENCE_MAX = timedelta(days=31)
+"""Longer than any silence that a user can choose. Only a wrong clock makes a silence end later."""
 
 
 class AccountManager(BaseUserManager["Account"]):
@@ -651,7 +654,7 @@ class Silence(models.Model):
 
     @classmethod
     def active(cls) -> list[Silence]:
-        return list(cls.objects.filter(ends_at__gt=now()))
+        return list(cls.objects.filter(ends_at__gt=now(), ends_at__lt=now() + SILENCE_MAX))
 
     def covers(self, alert: Alert) -> bool:
         # Alerts about different members share a kind, and differ in their titles.

@@ -41,7 +41,6 @@ from console.models import (
     ContinuousBackup,
     Delivery,
     Job,
-    Silence,
     Snapshot,
     SnapshotSchedule,
 )
@@ -58,8 +57,6 @@ PENDING_CHECKS = 5
 """A pending alert is kept for this many checks that don't find its problem, because a check can
 miss a short outage."""
 RETENTION = timedelta(days=90)
-SILENCE_MAX = timedelta(days=31)
-"""Longer than any silence that a user can choose. Only a wrong clock makes a silence end later."""
 
 
 def alert_checks() -> Ticker:
@@ -77,7 +74,6 @@ def check_clusters() -> None:
     _close(orphans, "The connection was removed from the console.")
     Alert.objects.filter(resolved_at__lt=now() - RETENTION).delete()
     Delivery.objects.filter(alert=None, created_at__lt=now() - RETENTION).delete()
-    Silence.objects.exclude(ends_at__range=(now(), now() + SILENCE_MAX)).delete()
     _check_each_cluster(_check_health)
 
 

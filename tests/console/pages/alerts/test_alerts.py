@@ -599,3 +599,11 @@ def test_silence_from_the_future_ends_and_the_longest_silence_stays(prod, observ
             Silence.objects.create(cluster=prod, title=title, ends_at=ends_at)
     observe(HEALTHY)
     assert [silence.title for silence in Silence.active()] == ["longest"]
+
+
+@pytest.mark.parametrize("error", [-YEARS, YEARS], ids=["behind", "ahead"])
+def test_silence_applies_again_after_the_clock_was_wrong(prod, observe, error) -> None:
+    silence = Silence.objects.create(cluster=prod, ends_at=now() + timedelta(hours=1))
+    with clock_ahead(error):
+        observe(HEALTHY)
+    assert Silence.active() == [silence]
