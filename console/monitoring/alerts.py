@@ -72,7 +72,8 @@ def check_clusters() -> None:
     # Alerts about the console itself have no cluster either, but their `scope` is empty.
     orphans = Alert.objects.filter(cluster=None).exclude(scope="")
     _close(orphans, "The connection was removed from the console.")
-    Alert.objects.filter(resolved_at__lt=now() - RETENTION).delete()
+    expired = Alert.objects.filter(resolved_at__lt=now() - RETENTION)
+    expired.exclude(deliveries__state=Delivery.State.PENDING).delete()  # the clock may be ahead
     Delivery.objects.filter(alert=None, created_at__lt=now() - RETENTION).delete()
     _check_each_cluster(_check_health)
 

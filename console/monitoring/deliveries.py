@@ -33,6 +33,8 @@ WAIT_MAX = timedelta(seconds=2 * RETRY_SECONDS_MAX)
 """An attempt that is planned further ahead is due now, because the clock was set back."""
 RETRY_PERIOD = timedelta(hours=24)
 """How long messages are retried after their alert was resolved."""
+ATTEMPTS_MIN = RETRY_PERIOD // timedelta(seconds=RETRY_SECONDS_MAX)
+"""A message gets at least this many attempts, so a clock that is ahead can't end its retries."""
 REPEAT_INTERVAL = timedelta(minutes=1)
 """The minimum time between two equal messages about an alert that changes back and forth."""
 
@@ -203,7 +205,8 @@ def attempt(delivery: Delivery) -> None:
     if error := _try_send(delivery.recipient, delivery.payload):
         log.warning("alert for %s was not delivered: %s", delivery.recipient_name, error)
         row.update(error=error, next_at=now() + retry_delay(number))
-        row.filter(alert__resolved_at__lt=now() - RETRY_PERIOD).update(state=State.FAILED)
+        if number >= ATTEMPTS_MIN:
+            row.filter(alert__resolved_at__lt=now() - RETRY_PERIOD).update(state=State.FAILED)
     else:
         row.update(state=State.DELIVERED)
 

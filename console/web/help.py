@@ -84,7 +84,7 @@ AREAS: dict[str, tuple[str, ...]] = {
         "An alert fires when a cluster has a problem for about 30 seconds, a scheduled backup "
         "fails or is 30 minutes late, or the console's background work stalls.",
         "Recipients get a message when an alert fires and when it is resolved. Failed messages are "
-        "retried until 24 hours after that. A silence holds messages back for a set time.",
+        "retried for at least 24 hours. A silence holds messages back for a set time.",
     ),
     "accounts": (
         "Console accounts and their roles for each cluster. Viewers can read "

@@ -39,7 +39,13 @@ from console.models import (
 )
 from console.monitoring import alerts, senders
 from console.monitoring.alerts import check_backups, check_clusters, check_console
-from console.monitoring.deliveries import Dispatcher, attempt, due_messages, queue_messages
+from console.monitoring.deliveries import (
+    ATTEMPTS_MIN,
+    Dispatcher,
+    attempt,
+    due_messages,
+    queue_messages,
+)
 from console.monitoring.sampler import Poll, sampler
 from console.pages.alerts.forms import DURATIONS
 from kvserver.admin.health.model import Health
@@ -230,6 +236,9 @@ def test_retries_back_off_and_end_a_day_after_the_resolution(observe, recipient)
         retry()
     assert delays == [1, 2, 4, 5, 5]
     observe(HEALTHY)
+    Delivery.objects.update(attempts=ATTEMPTS_MIN)
+    retry()
+    assert [delivery.state for delivery in Delivery.objects.all()] == ["pending", "pending"]
     Alert.objects.update(resolved_at=now() - timedelta(hours=25))
     retry()
     assert [delivery.state for delivery in Delivery.objects.all()] == ["failed", "failed"]
@@ -607,3 +616,16 @@ def test_silence_applies_again_after_the_clock_was_wrong(prod, observe, error) -
     with clock_ahead(error):
         observe(HEALTHY)
     assert Silence.active() == [silence]
+
+
+def test_pending_messages_are_sent_after_the_clock_was_ahead(observe, recipient) -> None:
+    hook = recipient(503, 503, 200)
+    observe(FULL)
+    observe(HEALTHY)
+    with clock_ahead(YEARS):
+        observe(HEALTHY)
+    deliver()
+    assert hook.values("state")[2:] == [("firing",), ("resolved",)]
+    with clock_ahead(YEARS):
+        observe(HEALTHY)
+    assert not Alert.objects.exists(), "an old alert is deleted once its messages are sent"
