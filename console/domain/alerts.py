@@ -121,9 +121,7 @@ def stall_problems(tasks: Sequence[str]) -> list[Problem]:
         f"These console tasks have stopped or keep failing: {', '.join(tasks)}. "
         "Backups, charts or alerts may be missing. Check the console's log."
     )
-    return [
-        Problem("console-stalled", Severity.DANGER, "Background work stalled", text, checks_min=1)
-    ]
+    return [Problem("console-stalled", Severity.DANGER, "Background work stalled", text)]
 
 
 def retry_delay(attempts: int) -> timedelta:

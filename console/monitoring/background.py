@@ -45,6 +45,7 @@ class Lease:
         self._held_since = float("-inf")
         self._valid_until = float("-inf")
         self._claimed_at = float("-inf")
+        self._renewed_at = now()
 
     @property
     def is_active(self) -> bool:
@@ -67,9 +68,11 @@ class Lease:
         try:
             is_ours = self._claim()
             self._claimed_at = started
-            if is_ours and not self.is_held:
-                # Reset overdue heartbeats, so that the time in which the lease had no holder isn't
-                # reported as a stall.
+            previous, self._renewed_at = self._renewed_at, now()
+            is_late = (self._renewed_at - previous).total_seconds() > TAKEOVER_SECONDS
+            if is_ours and (is_late or not self.is_held):
+                # Reset overdue heartbeats, so that the time in which the lease had no holder, or
+                # that the clock skipped, isn't reported as a stall.
                 Heartbeat.objects.exclude(task__in=_tasks).delete()
                 Heartbeat.objects.filter(due_at__lt=now()).update(due_at=now())
                 self._held_since = monotonic()

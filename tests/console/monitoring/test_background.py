@@ -123,3 +123,12 @@ def test_failing_task_is_stalled_after_the_clock_was_set_back(lease: Lease) -> N
         run()
     with clock_ahead(timedelta(seconds=background.STALL_SECONDS + 1)):
         assert stalled_tasks() == ["tests"]
+
+
+def test_task_is_stalled_only_if_it_stays_overdue_after_the_clock_was_set_forwards(lease) -> None:
+    lease.renew()
+    exclusive("tests", lambda: 1, lambda: None)._task()
+    for seconds, stalled in ((0, []), (background.STALL_SECONDS + 1, ["tests"])):
+        with clock_ahead(YEARS + timedelta(seconds=seconds)):
+            lease.renew()
+            assert stalled_tasks() == stalled

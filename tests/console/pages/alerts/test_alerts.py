@@ -468,7 +468,9 @@ def test_stalled_background_work_alerts(cluster, as_admin, recipient) -> None:
     hook = recipient()
     Heartbeat.objects.create(task="scheduler", due_at=now() - timedelta(hours=1))
     assert all(shown_problems(as_admin, cluster)), "even if no task stores the alert"
-    check_console()
+    for _ in range(CHECKS_MIN):
+        assert not firing(), "the clock may just have been set forwards"
+        check_console()
     deliver()
     Heartbeat.objects.update(due_at=now())
     for _ in range(CHECKS_MIN):
