@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
@@ -33,7 +34,6 @@ from kvserver.admin.health.log_progress import PENDING_WRITE_METRICS, STUCK_SECO
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     COMMIT_AGE,
-    COMMITTED,
     EARLY_COMPACTION,
     ELECTION_TIMEOUT,
     LAST_REPAIR,
@@ -56,7 +56,7 @@ from kvserver.admin.health.unfinished_work import (
     is_on_network,
 )
 from kvserver.client import CallFailed, Client, Endpoint
-from kvserver.client.waiting import monotonic
+from kvserver.client.waiting import in_thread, monotonic
 from kvserver.platform.clock import SystemClock
 
 PEER_PORT_SECONDS = 1.0
@@ -98,6 +98,12 @@ def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
     while diagnose(observation).has_finding("election"):
         threading.Event().wait(REPEAT_SECONDS)
         observation = observer.observe_progress(seconds)
+    exposure = None
+    if observation.has_quorum:
+        # etcd sends this check's requests through Raft. So if it can't commit, its metrics show a
+        # pending write even while no client writes.
+        exposure = in_thread(lambda: list(check_exposure(client, observation.members)))
+        wait([exposure], INTERVAL_SECONDS)
     samplers = [_Sampler(client, member, seconds) for member in observation.members]
     if observation.has_quorum:
         _sample_disk_latencies(samplers)
@@ -112,7 +118,7 @@ def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
         *health.findings,
         *_check_samples(samplers, health),
         *check_compaction(health.revision, first_readings),
-        *check_exposure(client, members),
+        *(exposure.result() if exposure and not health.are_writes_waiting else ()),
         *check_learners(health),
     ]
     if health.has_member_list:
@@ -225,12 +231,9 @@ def _sample_disk_latencies(samplers: Sequence[_Sampler]) -> None:
 def _follow_pending_writes(samplers: Sequence[_Sampler]) -> None:
     """If writes are pending, read the members' metrics until something is committed, or until the
     writes have waited for STUCK_SECONDS."""
-
-    def newest_commit(reading: int) -> float:
-        read = [sampler.readings[reading] for sampler in samplers if sampler.readings]
-        return max((metrics.total(COMMITTED) for metrics in read), default=0)
-
-    while newest_commit(-1) == newest_commit(0):
+    statuses = [sampler.member.status for sampler in samplers if sampler.member.status]
+    commit_index = max((status.raft_index for status in statuses), default=0)
+    while all(sampler.pending_writes.commit_index <= commit_index for sampler in samplers):
         pending = [sampler.pending_writes for sampler in samplers]
         since = [writes.since_seconds for writes in pending if writes.readings]
         if not since or monotonic() - min(since) >= STUCK_SECONDS:

@@ -13,10 +13,20 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from kvserver.admin.health.facts import Member, WaitingWrites
-from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
+from kvserver.admin.health.metrics import (
+    APPLIED,
+    COMMITTED,
+    HAS_LEADER,
+    IS_LEADER,
+    PENDING,
+    Metrics,
+)
 
 STUCK_SECONDS = 10.0
-PENDING_WRITE_METRICS = (HAS_LEADER, COMMITTED, APPLIED, PENDING)
+FORGET_SECONDS = 25.0
+"""How long a follower's uncommitted writes count after they were last seen. They may never have
+reached the leader. The leader's own count until it commits, because they stay in its log."""
+PENDING_WRITE_METRICS = (HAS_LEADER, IS_LEADER, COMMITTED, APPLIED, PENDING)
 
 
 class LogProgress:
@@ -64,6 +74,7 @@ class PendingWrites:
     """How many readings at this commit index have shown such writes."""
     since_seconds: float = 0.0
     """The monotonic time of the first of these readings."""
+    last_seconds: float = 0.0
 
     def followed_by(self, metrics: Metrics, now_seconds: float) -> PendingWrites:
         """Add a reading. Writes don't count if they wait for a leader, or for entries to be
@@ -71,10 +82,14 @@ class PendingWrites:
         commit_index = int(metrics.total(COMMITTED))
         if not metrics.total(HAS_LEADER) or metrics.total(APPLIED) < commit_index:
             return PendingWrites(commit_index)
-        has_pending = metrics.total(PENDING) > 0
-        if commit_index != self.commit_index or not self.readings:
-            return PendingWrites(commit_index, int(has_pending), now_seconds)
-        return replace(self, readings=self.readings + has_pending)
+        is_old = now_seconds - self.last_seconds > FORGET_SECONDS
+        is_forgotten = is_old and not metrics.total(IS_LEADER)
+        earlier = self
+        if commit_index != self.commit_index or not self.readings or is_forgotten:
+            earlier = PendingWrites(commit_index, since_seconds=now_seconds)
+        if not metrics.total(PENDING):
+            return earlier
+        return replace(earlier, readings=earlier.readings + 1, last_seconds=now_seconds)
 
     def waiting(self, now_seconds: float) -> WaitingWrites | None:
         """Return how long the writes have waited. One reading isn't enough, because a member

@@ -54,8 +54,8 @@ def check_quorum(
             "and the cluster has committed nothing."
         )
         advice = (
-            "Check whether the members' disks hang, and whether large packets get lost between "
-            "the members, as they do with a wrong MTU."
+            "Check whether the members' disks hang, and whether packets get lost between the "
+            "members, as they do with a firewall or a wrong MTU."
         )
         return Finding("writes-waiting", Severity.DANGER, "Writes stalled", summary, advice)
     if observation.has_quorum:

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from console.cluster_api import member_metrics
-from kvserver.admin.health import doctor_checks
-from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
+from kvserver.admin.health import doctor_checks, quorum_checks
+from kvserver.admin.health.metrics import (
+    APPLIED,
+    COMMITTED,
+    HAS_LEADER,
+    IS_LEADER,
+    PENDING,
+    Metrics,
+)
 from kvserver.admin.health.model import Health, Severity
+from kvserver.client import Client
+from kvserver.proto import rpc_pb2
+from tests.support.members import in_process
 from tests.support.members.observations import STATUS, health_of, responding
 
 INDEX = STATUS.raft_index
@@ -70,6 +83,7 @@ def test_doctor_reports_writes_that_wait_for_ten_seconds(doctor, script: Script)
         pytest.param(lambda second: metrics(0), 1, id="idle"),
         pytest.param(lambda second: metrics(5, INDEX + second), 1, id="busy"),
         pytest.param(lambda second: metrics(5, INDEX + second // 8), 8, id="slow disk"),
+        pytest.param(lambda second: metrics(5, INDEX + 1), 1, id="doctor's request was committed"),
         pytest.param(lambda second: metrics(5, unapplied=5), 1, id="defragmentation"),
         pytest.param(lambda second: metrics(5, leader=int(second < 2)), 2, id="cut off"),
         pytest.param(lambda second: metrics(int(second == 0)), 10, id="just committed"),
@@ -97,3 +111,29 @@ def test_console_reports_waiting_writes_until_any_member_commits(monkeypatch) ->
     assert not console_health([metrics(1)], INDEX, monkeypatch).problems
     assert console_health([metrics(1)] * 2, INDEX, monkeypatch).are_writes_waiting
     assert not console_health([metrics(1)] * 2, INDEX + 1, monkeypatch).problems
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_console_forgets_writes_that_only_a_follower_had(is_leader: bool, monkeypatch) -> None:
+    idle = Metrics([*metrics(0).samples, *Metrics.parse(f"{IS_LEADER} {int(is_leader)}").samples])
+    health = console_health([metrics(1)] * 2 + [idle] * 3, INDEX, monkeypatch)
+    assert health.are_writes_waiting == is_leader
+
+
+async def test_doctor_needs_no_other_writer_to_find_that_nothing_is_committed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(doctor_checks, "STUCK_SECONDS", 1)
+    monkeypatch.setattr(quorum_checks, "STUCK_SECONDS", 1)
+    # Keydeck answers the real check without writing to its log, unlike etcd.
+    monkeypatch.setattr(doctor_checks, "check_exposure", lambda client, _: [client.put("k", "")])
+    release = threading.Event()
+    async with in_process.running(tmp_path) as member:
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
+        member.server._wal_thread.submit(release.wait, lambda _: None)
+        try:
+            with Client(f"http://{member.address}") as client:
+                health = await asyncio.to_thread(doctor_checks.examine, client, 60)
+        finally:
+            release.set()
+    assert health.are_writes_waiting
