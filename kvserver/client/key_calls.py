@@ -19,12 +19,10 @@ from kvserver.proto.kv_pb2 import KeyValue
 SortField = Literal["key", "version", "create", "mod", "value"]
 
 PAGE_BYTES = 4 * 1024 * 1024
-PAGE_SECONDS = 10.0
+PAGE_TIMEOUT_SHARE = 2 / 3
+"""Pages grow as long as they are certain to take at most this share of the timeout."""
 PAGE_GROWTH_MAX = 4.0
 PAGE_GROWTH_AFTER_FAILURE = 1.125
-FIXED_COST_FACTOR = 2.5
-"""A page may take this many times as long as the fastest page, whose time may be a fixed cost: for
-every page, etcd counts all remaining keys."""
 FIRST_PAGE_KEYS = 20
 """With etcd's limit for values, this many keys always fit into a response."""
 
@@ -208,7 +206,6 @@ class Pages:
         self._limit = page_keys if keys_only else min(page_keys, FIRST_PAGE_KEYS)
         self._limit_max = page_keys
         self._growth = PAGE_GROWTH_MAX
-        self._fastest_seconds = math.inf
 
     async def next(self) -> Sequence[KeyValue]:
         """Return the next keys, or an empty sequence at the end. Raises `Compacted` if the revision
@@ -235,7 +232,6 @@ class Pages:
             self._limit = 0
             if page.more:
                 seconds = max(monotonic() - began_at, 0.001)
-                self._fastest_seconds = min(self._fastest_seconds, seconds)
                 self._limit = self._next_limit(page, seconds)
                 self._start = after(page.kvs[-1].key)
                 self._revision = self._revision or page.header.revision
@@ -245,15 +241,11 @@ class Pages:
     def _next_limit(self, page: rpc.RangeResponse, seconds: float) -> int:
         """Return how many keys to request after `page`, which took `seconds` to read.
 
-        A slow page limits the growth, but only a timeout shrinks pages. If the time is a fixed
-        cost, smaller pages would be just as slow."""
+        A slow page limits the growth, but only a timeout shrinks pages. Smaller pages may be just
+        as slow, because etcd counts all remaining keys for every page."""
         key_count = len(page.kvs)
         limit_by_size = PAGE_BYTES * key_count // page.ByteSize()
-        timeout_seconds = self._client._seconds
-        target_seconds = max(
-            min(timeout_seconds / 4, PAGE_SECONDS),
-            min(timeout_seconds * 3 / 4, FIXED_COST_FACTOR * self._fastest_seconds),
-        )
+        target_seconds = PAGE_TIMEOUT_SHARE * self._client._seconds
         limit_by_time = max(int(key_count * target_seconds / seconds), key_count)
         limit_by_growth = math.ceil(key_count * self._growth)
         return max(1, min(limit_by_size, limit_by_time, limit_by_growth, self._limit_max))

@@ -20,6 +20,8 @@ class Member:
     key_count: int
     fixed_seconds: float = 0.0
     seconds_per_key: float = 1e-5
+    fast_calls: int = 0
+    """How many of the first calls don't have the fixed cost."""
     failing_call: int = 0
     now: float = 0.0
     timeouts: int = 0
@@ -29,7 +31,9 @@ class Member:
     async def range(self, *keys: bytes, limit: int, **options: object) -> rpc_pb2.RangeResponse:
         self.limits.append(limit)
         count = min(limit, self.key_count)
-        seconds = self.fixed_seconds + count * self.seconds_per_key
+        seconds = count * self.seconds_per_key
+        if len(self.limits) > self.fast_calls:
+            seconds += self.fixed_seconds
         self.now += min(seconds, self._seconds)
         if seconds > self._seconds or len(self.limits) == self.failing_call:
             self.timeouts += 1
@@ -59,6 +63,10 @@ def test_fixed_cost_at_most_doubles_the_number_of_pages(
     usual = read_all(Member(key_count), keys_only)
     slow = read_all(Member(key_count, fixed_seconds=3), keys_only)
     assert len(slow.limits) <= 2 * len(usual.limits)
+
+
+def test_pages_still_grow_if_the_fixed_cost_begins_later(read_all) -> None:
+    assert read_all(Member(60_000, fixed_seconds=3, fast_calls=1)).limits[-1] == 10_000
 
 
 def test_pages_do_not_shrink_if_the_fixed_cost_is_near_the_timeout(read_all) -> None:
