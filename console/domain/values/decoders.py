@@ -37,9 +37,15 @@ SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
-WORD = re.compile(r"[^\W_]+(?:[-./_][^\W_]+)*")
-DIFFERS_IN_YAML = re.compile(r"\\u|e[-+]\d+[,\]}]")
-"""Matches JSON that YAML writes with other letters: a Unicode escape, or a number's exponent."""
+WORD = re.compile(r"[^\W_]+")
+BETWEEN_WORDS = r"(?:\\[bfnrt]|[\W_])+"
+"""Matches the punctuation and white space between two words in JSON."""
+INDENTATION_DIGIT = re.compile(r"(?:^|\|)\d(?=[-+]?(?:\s|$))")
+"""Matches a digit that may be from YAML's header of an indented text, such as `|2-`."""
+DIFFERS_IN_YAML = re.compile(
+    r"\\u00[01]|e[-+]\d+[,\]}]|[\x7f-\x9f\u2028\u2029\ud800-\udfff\ufeff\ufffe-\U0010ffff]"
+)
+"""Matches JSON that YAML may write with other letters: exponents, and unusual characters."""
 
 MANAGED_FIELDS = (
     re.compile(
@@ -381,11 +387,11 @@ DECODERS = (
 
 
 def searched_texts(
-    value: bytes, mask: Callable[[bytes], bytes], words: Sequence[str] = ()
+    value: bytes, mask: Callable[[bytes], bytes], patterns: Sequence[re.Pattern[str]] = ()
 ) -> Iterator[bytes]:
     """Yield the texts in which a search looks for a match: the stored value, and its displayed form
     without highlighting. `mask` is applied to the value, and to the content of a gzip or
-    MessagePack value. `words` are the `search_words` of the searched text."""
+    MessagePack value. `patterns` has the `json_pattern` of each searched text."""
     value = mask(value)
     if is_text(value):
         yield value
@@ -397,11 +403,11 @@ def searched_texts(
     if value.startswith(MAGIC):
         with suppress(ObjectError):
             decoded = decode_object(value)
-            if _yaml_may_contain(decoded, words):
+            if _yaml_may_match(decoded, patterns):
                 yield to_yaml(decoded).encode()
     elif content := from_gzip(value) or message_pack.to_json(value):
         if not content.startswith(GZIP_MAGIC):
-            yield from searched_texts(content, mask, words)
+            yield from searched_texts(content, mask, patterns)
         if mask(content) != content:
             return  # the stored bytes may have the secret in plain text
     elif is_message(value):
@@ -409,20 +415,21 @@ def searched_texts(
     yield value
 
 
-def search_words(text: str) -> list[str]:
-    """Return the parts of a searched text that JSON and YAML write alike, in lower case. A single
-    digit is left out, because YAML also uses one for the indentation of a text."""
-    return [word for word in WORD.findall(text.casefold()) if len(word) > 1 or not word.isdigit()]
+def json_pattern(text: str) -> re.Pattern[str]:
+    """Return a pattern that matches an object's case-folded JSON if its YAML contains `text`. Both
+    have the same words in the same order, and differ only in what is between them."""
+    words = WORD.findall(INDENTATION_DIGIT.sub(" ", text.casefold()))
+    return re.compile(BETWEEN_WORDS.join(words))
 
 
-def _yaml_may_contain(decoded: object, words: Sequence[str]) -> bool:
-    """Whether the YAML of a Kubernetes object may contain all `words`. This looks at its JSON,
-    because writing YAML takes over ten times as long as decoding the object."""
+def _yaml_may_match(decoded: object, patterns: Sequence[re.Pattern[str]]) -> bool:
+    """Whether the YAML of a Kubernetes object may contain the texts of all `patterns`. This looks
+    at its JSON, because writing YAML takes over ten times as long as decoding the object."""
     try:
-        text = json.dumps(decoded).lower()
+        text = json.dumps(decoded, ensure_ascii=False, sort_keys=True).casefold()
     except RecursionError:
         return True
-    return all(word in text for word in words) or bool(DIFFERS_IN_YAML.search(text))
+    return all(pattern.search(text) for pattern in patterns) or bool(DIFFERS_IN_YAML.search(text))
 
 
 def fitting(value: bytes) -> list[Decoder]:

@@ -75,7 +75,9 @@ def config_map(text: str) -> Any:
 
 def test_kubernetes_object_is_written_as_yaml_only_if_it_may_match(monkeypatch) -> None:
     monkeypatch.setattr(decoders, "to_yaml", lambda _: pytest.fail("YAML was written"))
-    key = config_map("node-017")
+    key = config_map(r"node-017 in Zürich \u0026 4")
+    assert not Needle.parse("name: zürich", in_values=True).find(key)
+    assert not Needle.parse("name: 4", in_values=True).find(key)
     assert not Needle.parse("name: node-018", in_values=True).find(key)
     assert not Needle.parse("東京", in_values=True).find(key)
     assert Needle.parse("node-017", in_values=True).matches(key)
