@@ -257,30 +257,30 @@
   const SILENT_TICKS_MAX = 20;
   const socketElement = document.querySelector("[ws-connect]"); // a page has at most one
   let silentTicks = 0;
-  let isSocketClosed = false;
-  let opened = null; // the details of `htmx:wsOpen`
-  document.addEventListener("htmx:wsConnecting", () => {
+  let socket = null;
+  let reconnect = null;
+  htmx.createWebSocket = (url) => {
     silentTicks = 0;
-    isSocketClosed = false;
-    opened = null;
-  });
+    socket = new WebSocket(url);
+    return socket;
+  };
   document.addEventListener("htmx:wsOpen", ({ detail }) => {
-    opened = detail;
+    reconnect = detail.socketWrapper.reconnect;
   });
   document.addEventListener("htmx:wsAfterMessage", () => {
     silentTicks = 0;
   });
-  document.addEventListener("htmx:wsClose", () => {
-    isSocketClosed = true;
-  });
   setInterval(() => {
-    if (!socketElement?.isConnected || isSocketClosed || ++silentTicks < SILENT_TICKS_MAX) return;
-    silentTicks = 0;
+    const isInUse = socket && socket.readyState <= WebSocket.OPEN;
+    if (!isInUse || ++silentTicks < SILENT_TICKS_MAX) return;
     htmx.trigger(socketElement, "live:silent");
-    if (!opened) return; // the browser ends a handshake that hangs
+    if (socket.readyState === WebSocket.CONNECTING) {
+      socket.close(); // fails the handshake, which the htmx extension then repeats
+      return;
+    }
     // A silent socket needs a minute to close, and its close must not end the next socket.
-    opened.event.target.onclose = null;
-    opened.socketWrapper.reconnect();
+    socket.onclose = null;
+    reconnect();
   }, TICK_MS);
 
   // --- live regions: use the WebSocket, and poll while it delivers nothing -----------------------
