@@ -46,7 +46,8 @@ class Change:
 
     def is_by(self, author: str) -> bool:
         """Whether `author` is this change's author or its address, ignoring case."""
-        return author.casefold() in (self.author.casefold(), self.address.casefold())
+        names = self.author, self.author.removeprefix("cert:"), self.address
+        return author.casefold() in map(str.casefold, names)
 
     @property
     def at(self) -> datetime:

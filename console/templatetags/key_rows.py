@@ -46,7 +46,8 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
         author = escape(change.author)
         address = f" from {escape(change.address)}" if change.address else ""
         text += f' <span class="author">by <b data-fact="author">{author}</b>{address}</span>'
-    title = escape(f"{capfirst(change.time_text)}, revision {revision}")
+    by = f", by {change.author}" if change.author else ""  # a narrow column may cut the name
+    title = escape(f"{capfirst(change.time_text)}, revision {revision}{by}")
     return mark_safe(
         f'<span class="changed" data-time="{change.precision}" title="{title}">{text}</span>'
     )

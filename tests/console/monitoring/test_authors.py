@@ -88,6 +88,6 @@ def test_certificate_is_shown_with_its_address_and_found_by_both(
     revision = store.put(prefix, b"v")
     recorded = {revision: RecordedAuthor(now(), "cert:apiserver", "10.0.0.7")}
     monkeypatch.setattr("console.monitoring.authors.recorded_authors", lambda *_: recorded)
-    for author in ("", "cert:apiserver", "10.0.0.7"):
+    for author in ("", "cert:apiserver", "apiserver", "10.0.0.7"):
         page = as_editor.get("/c/one/history", {"prefix": prefix.decode(), "author": author})
         assert "by cert:apiserver from 10.0.0.7" in plain(page.text)

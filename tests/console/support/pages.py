@@ -93,7 +93,7 @@ def compact(page: str) -> str:
 
 def revisions(text: str) -> list[int]:
     """The revisions of the listed changes, read from their tooltips."""
-    return [int(found) for found in re.findall(r'title="[^"]*, revision (\d+)"', text)]
+    return [int(found) for found in re.findall(r'title="[^"]*, revision (\d+)[",]', text)]
 
 
 def plain(text: str) -> str:
