@@ -212,7 +212,7 @@ class RevisionAtTime:
         if self.is_disputed:
             return (
                 f"The revision at {at} is uncertain, because a member's clock was wrong for "
-                f"several writes. Using {self.revision}, according to the majority of the records."
+                f"some writes. Using {self.revision}, according to the majority of the records."
             )
         upper = f"at most {self.latest}" if self.latest else "maybe higher"
         return (

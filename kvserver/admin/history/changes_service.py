@@ -22,6 +22,8 @@ EMPTY_REVISION = 1
 """The revision of a cluster before its first change."""
 SAMPLES = 500
 """Into how many parts one step of a search divides a range of revisions."""
+NEIGHBOURS = 2000
+"""How many revisions on each side of a result are checked for a wrong clock."""
 STEPS_MAX = 10
 """Limits a search among many contradictory times. A billion revisions normally take four steps."""
 CLOCK_SKEW_SECONDS_MAX = 5
@@ -38,7 +40,7 @@ class AdjacentChanges(NamedTuple):
     """The revisions between `before` and `after`, whose times are missing or uncertain."""
     after: changes_pb2.Author | None
     is_disputed: bool = False
-    """Whether the majority has overruled several records, which would give another result."""
+    """Whether the majority has overruled a record that would give another result."""
 
     @property
     def revision(self) -> int:
@@ -125,28 +127,25 @@ def changes_around(
         # Both lists begin with the record that is furthest from the time.
         earlier = list(takewhile(lambda author: author.time < wall_seconds, dated))
         later = list(takewhile(lambda author: author.time >= wall_seconds, reversed(dated)))
-        unknown = _between(earlier, later, revisions)
         before = earlier[-1] if earlier else None
         after = later[-1] if later else None
-        is_disputed = len(all_dated) - len(dated) > 1 and any(
+        unknown = range(
+            before.revision + 1 if before else revisions.start,
+            after.revision if after else revisions.stop,
+        )
+        is_disputed = any(
             (author.time < wall_seconds) != (author.revision < unknown.start)
             for author in all_dated
             if author.revision not in unknown
         )
         found = AdjacentChanges(before, unknown, after, is_disputed)
-        # Also look past `before` and `after`: only their neighbours can show a wrong time.
-        surroundings = _between(earlier[:-1], later[:-1], revisions)
-        wanted = (_samples(unknown) | _samples(surroundings)) - asked
+        # Read all neighbours too, because `before` or `after` may be among wrongly dated writes.
+        neighbours = {
+            *range(max(unknown.start - NEIGHBOURS, revisions.start), unknown.start),
+            *range(unknown.stop, min(unknown.stop + NEIGHBOURS, revisions.stop)),
+        }
+        wanted = (_samples(unknown) | neighbours) - asked
     return found
-
-
-def _between(
-    earlier: list[changes_pb2.Author], later: list[changes_pb2.Author], revisions: range
-) -> range:
-    """Return the part of `revisions` between the last records of two lists."""
-    start = earlier[-1].revision + 1 if earlier else revisions.start
-    stop = later[-1].revision if later else revisions.stop
-    return range(start, stop)
 
 
 def _in_order(authors: list[changes_pb2.Author]) -> list[changes_pb2.Author]:

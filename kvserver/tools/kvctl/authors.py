@@ -126,7 +126,7 @@ def _changes_around(members: Connection, moment: datetime) -> AdjacentChanges:
         around = find_revision(ask, moment.timestamp(), members.client.revision())
     if around.is_disputed:
         _print_note(
-            "Warning: the time is uncertain, because a member's clock was wrong for several "
+            "Warning: the time is uncertain, because a member's clock was wrong for some "
             "writes; using the majority of the records"
         )
     return around

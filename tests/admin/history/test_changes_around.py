@@ -137,10 +137,11 @@ def test_clocks_that_were_never_set_still_give_times(monkeypatch) -> None:
         pytest.param([0, 61, 62, 63, 64, 5, 7], 6, True, id="the majority was an hour ahead"),
         pytest.param([0, 61, 62, 63, 64, 5, 7], 70, False, id="after that hour"),
         pytest.param([60, 61, 63, 4, 5, 6, 7, 68], 62, True, id="the majority was behind"),
-        pytest.param([60, 61, 63, 4, 65, 66], 62, False, id="a single write"),
+        pytest.param([60, 61, 63, 4, 65, 66], 62, True, id="a single write"),
+        pytest.param([*[0] * 9000, 61, 63, *[4] * 40, *[65] * 50], 62, True, id="between samples"),
     ],
 )
-def test_result_is_disputed_if_several_overruled_records_would_change_it(
+def test_result_is_disputed_if_an_overruled_record_would_change_it(
     minutes: list[int], minute: int, is_disputed: bool, monkeypatch
 ) -> None:
     found = find(START + 60 * minute, [START + 60 * each for each in minutes], monkeypatch)
