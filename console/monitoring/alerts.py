@@ -80,9 +80,8 @@ def check_clusters() -> None:
 
 def check_backups() -> None:
     """Update the alerts about the backups of all clusters."""
-    # A backup is expected from the time of its settings, which a wrong clock may put in the future.
-    for model in (SnapshotSchedule, ContinuousBackup):
-        model.objects.filter(changed_at__gt=now()).update(changed_at=now())
+    # A snapshot is expected from the time of its schedule, which a wrong clock may date ahead.
+    SnapshotSchedule.objects.filter(changed_at__gt=now()).update(changed_at=now())
     _check_each_cluster(_check_backups)
 
 

@@ -577,7 +577,6 @@ def test_backup_that_became_unreadable_in_the_future_is_overdue(prod, monkeypatc
         ContinuousBackup.objects.create(cluster=prod, is_on=True)
     assert backup_alerts(YEARS) == {"backup-failed"}
     assert backup_alerts(timedelta()) == {"backup-failed", "backup-overdue"}
-    assert ContinuousBackup.objects.get().changed_at <= now()
 
 
 @pytest.mark.parametrize(("error", "attempts"), [(YEARS, 2), (timedelta(seconds=5), 1)])
