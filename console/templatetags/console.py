@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Sized
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 from django import template
 from django.forms import BoundField
 from django.template import Context
-from django.template.defaultfilters import stringfilter
+from django.template.defaultfilters import pluralize, stringfilter
 from django.urls import reverse
 from django.utils.html import escape, format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
@@ -193,6 +194,24 @@ def num(value: object) -> SafeString | str:
     sign = "−" if value < 0 else ""
     spans = format_html_join("", "<i>{}</i>", ((group,) for group in groups))
     return format_html('<span class="num">{}{}</span>', sign, spans)
+
+
+@register.simple_tag
+def and_more(items: Sized | int, shown: int = 0, noun: str = "", url: str = "") -> SafeString | str:
+    """Render " and 3 more" after the first `shown` items of a list; nothing if those are all.
+
+    `items` is the whole list, or its length. `noun` is a singular, as in "and 3 more keys", and
+    `url` leads to the rest. Like every remark that a page omits something, the result has the
+    attribute `data-incomplete`."""
+    omitted = (items if isinstance(items, int) else len(items)) - shown
+    if omitted <= 0:
+        return ""
+    text = format_html("{} more", num(omitted))
+    if noun:
+        text = format_html("{} {}{}", text, noun, pluralize(omitted))
+    if url:
+        text = format_html('<a href="{}">{}</a>', url, text)
+    return format_html(' <span class="muted" data-incomplete>and {}</span>', text)
 
 
 @register.filter
