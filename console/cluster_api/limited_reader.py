@@ -22,11 +22,9 @@ from console.cluster_api.own_access import recent_access
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History, LeaseList, read_parts
 from console.domain.users.directory import readable
-from console.domain.users.roots import roots_of
 from console.domain.users.spans import Span, earlier, span_of
 from console.models import Cluster
-from kvserver.admin.locks import HeldLock
-from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.proto import rpc_pb2
 
 LEASED_KEYS_MAX = 20_000
@@ -71,11 +69,6 @@ class LimitedReader(Reader):
             if span.overlaps(wanted)
         ]
         return parts or [keys]
-
-    def prefixes(self, keys: KeyRange) -> list[bytes]:
-        """The readable prefixes in a range."""
-        roots = roots_of(self.spans, span_of(keys.start, keys.end))
-        return [root.prefix for root in roots if root.prefix]
 
     def _range(self, key: bytes, end: bytes = b"", **options: Any) -> rpc_pb2.RangeResponse:
         if not end:
@@ -136,13 +129,6 @@ class LimitedReader(Reader):
         )
         alive = tuple(lease for lease in found if not lease.is_gone)
         return LeaseList(alive, len(attached), 0, "", is_partial=next(keys, None) is not None)
-
-    def locks(self, prefix: bytes) -> list[HeldLock]:
-        prefixes = self.prefixes(prefix_range(prefix))
-        if prefix and not prefixes:
-            prefixes = [prefix]  # request it anyway, so that the server reports the denial
-        locks = super().locks
-        return [lock for start in prefixes for lock in locks(start)]
 
 
 class _MergedScan(Scan):

@@ -11,9 +11,8 @@ from typing import Any
 from console.cluster_api import ClusterError, Denied, Reader, auth
 from console.cluster_api.identity import connection_user
 from console.domain.byte_text import show
-from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, decide, readable
-from console.domain.users.roots import Root, roots_of
-from console.domain.users.spans import Span, request_range, span_of
+from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, decide
+from console.domain.users.spans import Span, request_range
 from kvserver.client.key_ranges import KeyRange
 
 
@@ -88,28 +87,6 @@ def write_limits(reader: Reader, span: Span, *, whole: bool = True) -> dict[str,
         return {}
     why = f"The etcd user {show(access.name.encode())} doesn't have permission to write here"
     return {"may_edit": False, "why_not_edit": why}
-
-
-COUNT_SECONDS_MAX = 2.0
-
-
-def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]]:
-    """Return the parts of the range `keys` that the connection's etcd user may read, as starting
-    points for the key browser. Each comes with its key count, or None if unknown.
-
-    The list is empty if the user has full access, or if its roles can't be read."""
-    try:
-        access = own_access(reader)
-    except ClusterError:
-        return []
-    if access.has_full_access:
-        return []
-    deadline = time.monotonic() + COUNT_SECONDS_MAX
-    roots = roots_of(readable(access.roles), span_of(keys.start, keys.end))
-    return [
-        (root, count_keys(reader, root.span) if time.monotonic() <= deadline else None)
-        for root in roots
-    ]
 
 
 def count_keys(reader: Reader, span: Span) -> int | None:

@@ -43,7 +43,7 @@ from kvserver.admin.history.replay import compact_revision
 from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.client import Client, ClientConfig
-from kvserver.client.key_ranges import KeyRange, after, one_key
+from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
@@ -75,6 +75,10 @@ class Reader:
     @property
     def _config(self) -> ClientConfig:
         return clients.connection(self.cluster).client.config
+
+    def parts(self, keys: KeyRange) -> list[KeyRange]:
+        """The parts of a range that this reader requests, in order. There is at least one."""
+        return [keys]
 
     def keys(self, page: Page) -> Listing:
         """Read a page of keys. Values are left out if they don't fit in one message."""
@@ -315,9 +319,10 @@ class Reader:
     def locks(self, prefix: bytes) -> list[HeldLock]:
         """List the locks and elections under a prefix. Raises `TooManyLeases` if there are too many
         leases to search, and `ClusterError` if a call fails."""
-        if prefix:
-            self.take_read_slot(prefix)  # all values under it are read
-        return self._read(lambda client: find_locks(client, prefix, READ_SECONDS))
+        parts = self.parts(prefix_range(prefix))
+        if not parts[0].is_everything:
+            self.take_read_slot(parts[0].start)  # all values in the parts are read
+        return self._read(lambda client: find_locks(client, parts, READ_SECONDS))
 
     def health(self) -> Health:
         """Poll all members and return a diagnosis of the cluster's health."""

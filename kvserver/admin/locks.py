@@ -7,12 +7,14 @@ holds the lock, or leads the election. The other clients wait, in the order of t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
+from itertools import chain
 
 from kvserver.client.client import Client
+from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import kv_pb2, rpc_pb2
 
 LEASES_MAX = 2000
@@ -48,13 +50,16 @@ class HeldLock:
     waiting: tuple[Participant, ...]
 
 
-def find_locks(client: Client, prefix: bytes, seconds: float) -> list[HeldLock]:
-    """Return the locks under `prefix`, or all locks if it is empty, sorted by name.
+def find_locks(client: Client, ranges: Sequence[KeyRange], seconds: float) -> list[HeldLock]:
+    """Return the locks in `ranges`, which must not overlap, sorted by name.
 
     `seconds` is the timeout of each call. Raises `CallFailed` if a call fails, and `TooManyLeases`
-    if `prefix` is empty and the cluster has more than LEASES_MAX leases."""
+    if a range has all keys and the cluster has more than LEASES_MAX leases."""
     client = client.with_options(timeout_seconds=seconds)
-    keys = client.iterate(prefix) if prefix else _leased_keys(client)
+    keys = chain.from_iterable(
+        _leased_keys(client) if part.is_everything else client.iterate(part.start, end=part.end)
+        for part in ranges
+    )
     queues: dict[bytes, list[kv_pb2.KeyValue]] = {}
     for kv in keys:
         name = lock_name(kv.key, kv.lease)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from console.domain.records import Key, Part, ReadPart
-from kvserver.client.key_ranges import KeyRange, after, prefix_end, prefix_range
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_end, prefix_range
 
 NODES_MAX = 100
 """The maximum number of keys and subfolders of one folder that are listed at once."""
@@ -69,14 +69,18 @@ def read_branch(
     separator: bytes,
     *,
     start: bytes | None = None,
+    end: bytes = b"",
     revision: int = 0,
     nodes_max: int = NODES_MAX,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Branch:
     """Read one page of the keys and subfolders directly below `prefix`, starting at the key
-    `start`. The page ends early if `is_out_of_time()` returns true."""
+    `start`. The page ends early if `is_out_of_time()` returns true.
+
+    `end` is a range end before that of the folder. No read starts at or after it."""
     listing = _FolderListing(prefix, separator, nodes_max)
     keys = prefix_range(prefix)
+    end = end or keys.end
     position: bytes | None = start or keys.start
     limit = MANY_KEYS // 4
     calls = 0
@@ -86,12 +90,13 @@ def read_branch(
             break
         if calls == CALLS_MAX - 1:
             listing.add_no_more()
-        part = read(KeyRange(position, keys.end), limit, revision)
+        unread = KeyRange(position, end)
+        part = read(unread, limit, revision)
         calls += 1
         if calls == 1:
             revision = revision or part.newest
             total = part.count
-        position, was_skipped = listing.take(part, position)
+        position, was_skipped = listing.take(part, unread)
         limit = max(FEW_KEYS, limit // 2) if was_skipped else min(MANY_KEYS, limit * 2)
     return Branch(prefix, tuple(listing.nodes), total, revision, position, calls)
 
@@ -120,9 +125,9 @@ class _FolderListing:
         count."""
         self._nodes_max = len(self.nodes)
 
-    def take(self, part: Part, position: bytes) -> tuple[bytes | None, bool]:
-        """Add the tree rows for a Range response. Return the key at which to continue reading (None
-        at the end), and whether that key skips the rest of a folder."""
+    def take(self, part: Part, keys: KeyRange) -> tuple[bytes | None, bool]:
+        """Add the tree rows for the response to a read of `keys`. Return the key at which to
+        continue reading (None at the end), and whether that key skips the rest of a folder."""
         for number, key in enumerate(part.keys):
             remaining = part.count - number
             folder = folder_of(key.key, self._prefix, self._separator)
@@ -143,7 +148,7 @@ class _FolderListing:
             return None, False
         if self._keys_from_subfolder is not None:
             beyond = prefix_end(self.nodes[-1].path)
-            if not part.has_more or beyond == prefix_range(self._prefix).end:
+            if not part.has_more or beyond == FROM_NUL or beyond not in keys:
                 self._finish_subfolder(0)
                 return None, False
             return beyond, True

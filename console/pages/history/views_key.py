@@ -26,7 +26,7 @@ SEARCH_REVISIONS_MIN = 50_000
 at most this many revisions. On Keydeck, each later request searches at least this many."""
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def key_history(request: ConsoleRequest) -> HttpResponse:
     """List a key's versions, backwards from the revision in the URL parameter `at`. If the URL has
     two revisions `a` and `b`, also compare their values."""

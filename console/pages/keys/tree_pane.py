@@ -68,7 +68,7 @@ def read_tree(
 
     `pin` is the revision to read at, unless `view_options` has a revision.
 
-    This takes at most tree.CALLS_MAX + DEPTH_MAX requests, regardless of the number of keys.
+    This takes at most tree.CALLS_MAX + DEPTH_MAX reads, regardless of the number of keys.
     """
     deadline = time.monotonic() + LEVEL_SECONDS_MAX
     parents = folders_of(prefix, view_options.separator) if has_parents else []
@@ -79,6 +79,7 @@ def read_tree(
             prefix,
             view_options.separator,
             start=start,
+            end=reader.parts(prefix_range(prefix))[-1].end,  # a read after it would be denied
             nodes_max=nodes_max,
             revision=view_options.revision or pin,
             is_out_of_time=lambda: time.monotonic() > deadline,

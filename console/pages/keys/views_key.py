@@ -29,7 +29,7 @@ from console.web.key_urls import key_of, key_url, list_url
 from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def key(request: ConsoleRequest) -> HttpResponse:
     name = key_of(request)
     view_options = ViewOptions.from_query(request.GET)

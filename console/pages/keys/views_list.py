@@ -13,8 +13,8 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Reader
-from console.cluster_api.limited_reader import within_own_ranges
-from console.cluster_api.own_access import roots_within, write_limits
+from console.cluster_api.limited_reader import LimitedReader
+from console.cluster_api.own_access import write_limits
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of, natural_order
 from console.domain.keys.view_options import PLAIN, SEPARATOR, ViewOptions
@@ -26,7 +26,7 @@ from console.models import GettingStarted
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import keep_separator, view_options_context
-from console.pages.keys.tree_pane import read_tree
+from console.pages.keys.tree_pane import read_tree, tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
 from console.web.key_urls import InvalidInput, bytes_of, list_url, page_of, page_url, path_parts
@@ -34,7 +34,7 @@ from console.web.layout import page_context
 from console.web.visits import is_favourite
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def keys(request: ConsoleRequest) -> HttpResponse:
     common: dict[str, Any] = {
         **page_context("keys"),
@@ -69,18 +69,10 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         if common["is_by_change"]:
             listing = _recently_changed(reader, page, listing)
     except Denied as error:
-        roots = roots_within(request.reader, page.range)
-        context = {**common, "denied": error, "shows": "list", "roots": roots}
-        if roots and not page.revision:
-            first_root, _ = roots[0]
-            # The page needs a key that the etcd user may read, to check for changes.
-            context["live_key"] = first_root.span.start or page.range.start
-        if roots:
-            context |= _tree_context(request, view_options, prefix, start, page.revision)
-        # `roots` are the ranges that the etcd user may read. The top-level page links to them,
-        # so it doesn't count as an error.
-        status = 200 if roots and not prefix else _error_status(request, 403)
-        return render(request, "keys/list.html", context, status=status)
+        context = {**common, "denied": error, "shows": "list"}
+        if isinstance(reader, LimitedReader):
+            context["tree_url"] = tree_url(request.cluster, view_options, b"")
+        return render(request, "keys/list.html", context, status=_error_status(request, 403))
     except ClusterError as error:
         operation = f"Reading a page of {PAGE_KEYS} keys"
         if page.revision:
@@ -136,7 +128,7 @@ def _tree_context(
     `start` on. The tree is read at the revision `pin`, unless `view_options` has a revision."""
     if view_options.is_flat or request.headers.get("X-Without-Tree"):
         return {}
-    reader = within_own_ranges(request.reader).reading(is_serializable=view_options.is_serializable)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     return {"tree": read_tree(reader, view_options, prefix, start=start, pin=pin)}
 
 
@@ -172,7 +164,7 @@ def _listing_context(
         "first_url": list_url(cluster, prefix, view_options=view_options, show="list"),
         "next_url": next_url,
         "is_pinned": bool(page.revision),
-        "live_key": None if page.revision else page.range.start,
+        "live_key": None if page.revision else request.reader.parts(page.range)[0].start,
         "by_name_url": list_url(cluster, prefix, view_options=view_options, show="list"),
         "is_everything_empty": not listing.total and not prefix,
     }

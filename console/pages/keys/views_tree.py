@@ -54,11 +54,10 @@ def tree(request: ConsoleRequest) -> HttpResponse:
         nodes_max=nodes_max,
     )
     context = {"view_options": view_options, "tree": key_tree, "chosen": chosen, "prefix": prefix}
+    if level and key_tree.failure:
+        return HttpResponse(headers={"X-Failure": key_tree.failure.code})
     if level:
-        response = render(request, "keys/_branch.html", {**context, "level": level})
-        if key_tree.failure:
-            response["X-Failure"] = key_tree.failure.code
-        return response
+        return render(request, "keys/_branch.html", {**context, "level": level})
     return render(request, "keys/_tree.html", context)
 
 

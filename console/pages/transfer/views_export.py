@@ -14,7 +14,6 @@ from django.http import HttpResponse, StreamingHttpResponse
 
 from console.audit_log import note_read
 from console.cluster_api import ClusterError, Reader
-from console.cluster_api.limited_reader import LimitedReader
 from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import Part
@@ -52,7 +51,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     note_read(request, "export keys", describe_range(keys), f"revision {revision}")
     response = _streamed(request, _pages(reader, [keys], revision, file_format), file_format)
     name = file_name(prefix) if prefix else "all"
-    if isinstance(reader, LimitedReader) and reader.parts(keys) != [keys]:
+    if reader.parts(keys) != [keys]:
         name += "-partial"
     return as_download(response, f"{request.cluster.slug}-{name}-r{revision}.{file_format}")
 

@@ -39,7 +39,7 @@ def own_access(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/own.html", context)
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 @with_error_pages
 def key_access(request: ConsoleRequest) -> HttpResponse:
     """Show whether the current etcd user can access a key. Operators who may list etcd's users also

@@ -14,7 +14,7 @@ from django.urls import reverse
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import Denied, Reader
-from console.cluster_api.limited_reader import LimitedReader, within_own_ranges
+from console.cluster_api.limited_reader import LimitedReader
 from console.cluster_api.timeline import windows
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
@@ -34,14 +34,21 @@ PAGE_REVISIONS = 5000
 """The number of past revisions in which the page looks for its first rows."""
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def watch(request: ConsoleRequest) -> HttpResponse:
     """Show the recent events. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
-    scope = _default_to_readable_ranges(request, scope_of(request.GET))
+    wanted = scope_of(request.GET)
+    scope, omitted = _readable_scope(request.reader, wanted)
     page: dict[str, Any] = {
         **page_context("watch"),
         "scope": scope,
+        "omitted": [
+            (label(keys), pairs_url(request.path, pairs_of(keys) + scope.filter_pairs))
+            for keys in omitted
+        ],
+        "ranges_max": RANGES_MAX,
+        "history_url": history_url(request.cluster, wanted),
         "kinds": KINDS,
         "hidden": [pair for keys in scope.requested for pair in pairs_of(keys)],
         "prefix_text": "",
@@ -64,14 +71,16 @@ def watch(request: ConsoleRequest) -> HttpResponse:
     return render(request, "watch/page.html", page, status=400 if scope.errors else 200)
 
 
-def _default_to_readable_ranges(request: ConsoleRequest, scope: Scope) -> Scope:
-    """Watch the user's readable ranges if the URL names none."""
-    if scope.requested or scope.errors:
-        return scope
-    reader = within_own_ranges(request.reader)
-    if not isinstance(reader, LimitedReader):
-        return scope
-    return replace(scope, requested=tuple(reader.parts(EVERYTHING)[:RANGES_MAX]))
+def _readable_scope(reader: Reader, scope: Scope) -> tuple[Scope, list[KeyRange]]:
+    """Cut the ranges down to their readable parts. Return the scope with the first RANGES_MAX
+    parts, and the other parts. A range without readable parts is kept, to be shown as denied."""
+    if scope.errors and not scope.requested:
+        return scope, []
+    ranges = scope.requested or (EVERYTHING,)
+    parts = list(dict.fromkeys(part for keys in ranges for part in reader.parts(keys)))
+    if parts == list(ranges):
+        return scope, []
+    return replace(scope, requested=tuple(parts[:RANGES_MAX])), parts[RANGES_MAX:]
 
 
 def _denied_ranges(reader: Reader, scope: Scope) -> dict[KeyRange, str]:
@@ -109,6 +118,5 @@ def _events_context(
         "packed": pack(position),
         "socket_url": pairs_url(f"{reverse('home')}ws/c/{cluster.slug}/watch", socket_query),
         "export_url": export_url(cluster, scope, position.since, newest),
-        "history_url": history_url(cluster, scope),
         "command": "\n".join(etcdctl.watch(keys, newest + 1) for keys in ranges),
     }

@@ -29,7 +29,7 @@ EXPORT_EVENTS_MAX = 20_000
 EXPORT_BYTES_MAX = 32 * 1024 * 1024
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, own_ranges=True)
 def export(request: ConsoleRequest) -> HttpResponse:
     """Export the events from revision `from` to revision `to`, which are query parameters.
 

@@ -15,6 +15,7 @@ import click
 
 from kvserver.admin.locks import LEASES_MAX, HeldLock, Participant, TooManyLeases, find_locks
 from kvserver.client import AsyncClient, LockLost
+from kvserver.client.key_ranges import prefix_range
 from kvserver.client.waiting import SECONDS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
@@ -129,7 +130,9 @@ def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings, warns_if_unreachable=True)
     prefix = os.fsencode(arguments[0]) if arguments else b""
     try:
-        held_locks = find_locks(connection.client, prefix, connection.timeout_seconds)
+        held_locks = find_locks(
+            connection.client, [prefix_range(prefix)], connection.timeout_seconds
+        )
     except TooManyLeases:
         raise CommandFailed(
             f"can't list all locks, because there are more than {LEASES_MAX} leases; "

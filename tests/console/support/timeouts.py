@@ -14,5 +14,4 @@ TIMEOUTS = (
     "monitoring.sampler.LEADER_SECONDS",
     "monitoring.summary.WAIT_SECONDS",
     "pages.overview.views.WAIT_SECONDS",
-    "cluster_api.own_access.COUNT_SECONDS_MAX",
 )

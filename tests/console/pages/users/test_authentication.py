@@ -21,14 +21,12 @@ from console.web.live import CLOSE_SIGN_IN, admit
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import (
-    Page,
     errors,
     fact,
     links,
     plain,
     select,
     states,
-    text_of,
     texts,
     toast,
 )
@@ -206,51 +204,6 @@ def test_user_without_root_sees_their_own_permissions(as_rita: Browser) -> None:
     assert as_rita.get(url("etcd_user", name="root")).status_code == 403
 
 
-def readable_ranges(page: Page) -> list[tuple[list[str], int]]:
-    """Return the link texts and the number of keys for each readable range on the page."""
-    rows = select(page, "#readable-ranges tbody tr")
-    return [(texts(row, "a"), int(text_of(row, ".n"))) for row in rows]
-
-
-def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
-    root = as_user(member, "root", "root's")
-    root_admin = AuthAdmin(root)
-    root_admin.role(
-        "wide", (0, b"/deep/er/", b"/deep/er0"), (0, b"/q/a", b"/q/c"), (0, b"/r", b"/r/z")
-    )
-    root_admin.client.grant_role("rita", "wide")
-    for key in (b"/pub/a", b"/pub/b", b"/mine", b"/deep/er/x/1"):
-        root.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
-    root.close()
-    response = as_rita.get(url("keys"))
-    assert response.status_code == 200
-    assert readable_ranges(response) == [
-        (["/deep/er/"], 1),
-        (["/mine"], 1),
-        (["/pub/"], 2),
-        (["/q/a"], 0),
-        (["/q/b"], 0),
-        ([], 0),
-    ]
-    assert "/r/z" in texts(response, "#readable-ranges td.mono")[-1]
-    assert f'href="{url("keys", prefix="/pub/").replace("%2F", "/")}"' in response.text
-    assert texts(response, ".tree .nm") == ["/deep/", "/mine", "/pub/"]
-    assert texts(response, ".tree .cnt") == ["1", "2"]
-    part = as_rita.get(url("keys", prefix="/deep/"))
-    assert part.status_code == 403
-    assert readable_ranges(part) == [(["/deep/er/"], 1)]
-    # The parent folder is not readable: it counts only the readable keys.
-    level = as_rita.get(url("keys", prefix="/deep/er/x/"))
-    assert level.status_code == 200
-    assert "/deep/er/x/1" in level.text
-    assert texts(level, ".tree .nm") == ["/deep/", "er/", "x/", "1"]
-    # The other open levels and the live updates stay within the user's ranges too.
-    top = as_rita.get(url("key_tree", level="1"), headers={"HX-Request": "true"})
-    assert texts(top, ".nm") == texts(response, ".tree .nm")
-    assert as_rita.get(url("key_revisions", key="/mine")).json().keys() == {"store", "key"}
-    assert as_rita.get(url("key_revisions", key="/other")).json().keys() == {"failure"}
-
-
 def test_write_buttons_are_disabled_with_a_reason_without_write_permission(as_rita, member) -> None:
     root = as_user(member, "root", "root's")
     for key in (b"/pub/a", b"/mine"):
@@ -273,14 +226,14 @@ def test_key_browser_omits_the_list_of_permitted_ranges_for_a_user_with_full_acc
     auth_admin.enable()
     response = admin.get(url("keys"))
     assert response.status_code == 200
-    assert not readable_ranges(response)
+    assert "own-ranges" not in states(response)
 
 
 def test_key_access_page_shows_only_the_current_user_without_the_root_role(
     as_rita: Browser, cluster
 ) -> None:
     page = as_rita.get(url("key_access", key="/pub/a"))
-    assert states(page) == ["may-read", "may-not-write", "needs-root"]
+    assert states(page) == ["own-ranges", "may-read", "may-not-write", "needs-root"]
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
     page = viewer.get(url("key_access", key="/mine"))
     assert states(page) == ["may-read", "may-write", "needs-operator"]

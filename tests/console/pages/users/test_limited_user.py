@@ -1,0 +1,136 @@
+"""A user who may read only some keys gets root's answer, cut down to these keys."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+import pytest
+from django.test import Client as Browser
+
+from console.domain.roles import Role
+from console.domain.users.spans import span_of
+from console.encryption import encrypt
+from console.models import Cluster
+from console.pages.watch.scope import RANGES_MAX
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import select, states, text_of, texts
+from tests.console.support.store import Store
+from tests.console.support.users import as_user, url
+
+pytestmark = pytest.mark.integration
+
+READ, WRITE, READ_WRITE = range(3)
+HTMX = {"HX-Request": "true"}
+KEYS = [
+    b"/a/x",
+    *(b"/t/b/%02d" % number for number in range(40)),
+    *(b"/t/c/%02d" % number for number in range(80)),
+    b"/t/d/x",
+    b"/z/x",
+]
+SHAPES = {
+    "prefix": [(b"/t/b/", b"/t/b0")],
+    "key": [(b"/t/c/07", b"")],
+    "range": [(b"/t/b/35", b"/t/c/45")],
+    "from key": [(b"/t/c/10", b"\0")],
+    "many ranges": [(key, b"") for key in KEYS[:111]],
+}
+
+Member = Callable[..., Browser]
+
+
+@pytest.fixture
+def root(auth_admin, member) -> Iterator[Store]:
+    with as_user(member, "root", "root's") as client:
+        yield Store(client)
+
+
+@pytest.fixture
+def team(auth_admin, cluster: Cluster) -> Member:
+    """A function that returns the session of an editor whose etcd user has these permissions."""
+
+    def with_permissions(*permissions: tuple[int, bytes, bytes]) -> Browser:
+        auth_admin.client.delete(b"", prefix=True)
+        auth_admin.role("team", *permissions)
+        auth_admin.user("bea", "team")
+        auth_admin.enable()
+        cluster.etcd_user, cluster.etcd_password_encrypted = "bea", encrypt("pw")
+        cluster.save()
+        return browser_of(make_account("bea", cluster, Role.EDITOR))
+
+    return with_permissions
+
+
+def listed_keys(browser: Browser, address: str) -> list[bytes]:
+    page = browser.get(address)
+    assert page.status_code == 200 and "own-ranges" in states(page)
+    keys = [box["value"].encode() for box in select(page, "table.keys input[name=key]")]
+    following = select(page, "#listing a[rel=next]")
+    return keys + (listed_keys(browser, following[0]["href"]) if following else [])
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_keys_and_tree_have_exactly_the_readable_keys(team: Member, root: Store, shape) -> None:
+    bea = team(*((READ, *bounds) for bounds in SHAPES[shape]))
+    readable = [key for key in KEYS if any(key in span_of(*bounds) for bounds in SHAPES[shape])]
+    in_parent = [key for key in readable if key.startswith(b"/t/")]
+    past = str(root.put_all(dict.fromkeys(KEYS, b"v")))
+
+    def check(**query: str) -> None:
+        assert listed_keys(bea, url("keys", **query)) == readable
+        assert listed_keys(bea, url("keys", prefix="/t/", **query)) == in_parent
+        folders = Counter(key[3:5].decode() for key in in_parent)
+        level = bea.get(url("key_tree", prefix="/t/", level="2", **query), headers=HTMX)
+        assert texts(level, ".nm") == list(folders)
+        assert texts(level, ".cnt") == [str(count) for count in folders.values()]
+        assert str(len(in_parent)) in texts(bea.get(url("keys", **query)), ".tree .cnt")
+
+    check()
+    [live] = select(bea.get(url("keys", prefix="/t/")), "#live")
+    assert "store" in bea.get(live["data-url"]).json()
+    root.client.delete(b"/", prefix=True)
+    check(rev=past)
+    assert "no keys that you can read" in text_of(bea.get(url("keys")), "#listing")
+
+
+@pytest.mark.parametrize("page", ["keys", "watch", "locks", "key_search", "export_keys"])
+def test_folder_with_nothing_readable_is_refused(team: Member, page: str) -> None:
+    bea = team((READ, b"/t/b/", b"/t/b0"))
+    assert bea.get(url(page, prefix="/t/c/", q="x")).status_code == 403
+
+
+def test_tree_level_with_nothing_readable_reports_a_failure(team: Member) -> None:
+    bea = team((READ, b"/t/b/", b"/t/b0"))
+    level = bea.get(url("key_tree", prefix="/t/c/", level="3"), headers=HTMX)
+    assert level["X-Failure"] == "PERMISSION_DENIED"
+
+
+def test_preview_of_a_deletion_is_refused_if_it_would_hide_keys(team: Member, root: Store) -> None:
+    bea = team((READ, b"/t/b/", b"/t/b0"), (WRITE, b"/t/", b"/t0"))
+    root.put_all({b"/t/b/seen": b"v", b"/t/c/unseen": b"v"})
+    preview = bea.get(url("delete_keys", prefix="/t/"), follow=True)
+    assert "permission denied" in preview.text and "/t/b/seen" not in preview.text
+
+
+def test_locks_are_found_in_ranges_that_are_not_prefixes(team: Member, root: Store) -> None:
+    others = [(READ, b"/k/%03d" % number, b"") for number in range(101)]
+    bea = team(*others, (READ, b"/team-a", b"/team-m/z"), (READ, b"/x/", b"\0"))
+    lease = root.grant_lease(600)
+    for name in (b"/team-b/lock", b"/team-n/lock", b"/y/lock"):
+        root.put(b"%s/%x" % (name, lease), b"", lease)
+    assert texts(bea.get(url("locks")), "tbody th") == ["/team-b/lock", "/y/lock"]
+    assert texts(bea.get(url("locks", prefix="/team")), "tbody th") == ["/team-b/lock"]
+
+
+def test_watch_of_a_parent_folder_names_the_ranges_that_it_omits(team: Member, root: Store) -> None:
+    keys = [b"/t/%02d" % number for number in range(RANGES_MAX + 2)]
+    bea = team(*((READ, key, b"") for key in keys), (READ, b"/a/", b"/a0"))
+    for key in (b"/a/outside", keys[0], keys[-1], b"/t/foreign"):
+        root.put(key, b"v")
+    page = bea.get(url("watch", prefix="/t/"))
+    assert page.status_code == 200 and "own-ranges" in states(page)
+    assert len(select(page, ".events > li")) == 1 and "/t/00" in text_of(page, ".events")
+    assert texts(page, "[data-incomplete] a") == [key.decode() for key in keys[-2:]]
+    last = bea.get(select(page, "[data-incomplete] a")[-1]["href"])
+    assert len(select(last, ".events > li")) == 1 and not select(last, "[data-incomplete]")
