@@ -236,7 +236,7 @@ def test_key_access_page_shows_only_the_current_user_without_the_root_role(
     assert states(page) == ["own-ranges", "may-read", "may-not-write", "needs-root"]
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
     page = viewer.get(url("key_access", key="/mine"))
-    assert states(page) == ["may-read", "may-write", "needs-operator"]
+    assert states(page) == ["own-ranges", "may-read", "may-write", "needs-operator"]
 
 
 def test_users_with_access_to_a_key_are_listed(admin, auth_admin, cluster) -> None:
