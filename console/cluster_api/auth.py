@@ -5,9 +5,8 @@ The returned records never contain a password or a password hash. A failed call 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import (
@@ -44,20 +43,23 @@ def is_enabled(reader: Reader) -> bool:
     return True
 
 
-def revision(reader: Reader) -> tuple[int | None, int]:
-    """Return a value that changes whenever users or roles change: the cluster's auth revision (None
-    before 3.5), and the number of changes made through this console."""
+class Revision(NamedTuple):
+    """A value that changes whenever a user or a role changes, or authentication is switched."""
+
+    number: int
+    is_enabled: bool
+
+
+def revision(reader: Reader) -> Revision | None:
+    """Return the cluster's auth revision. It is None before etcd 3.5, and if the user may not read
+    it."""
     try:
         answer = reader._read(auth_status)
-    except ClusterError as error:
-        if isinstance(error, Unreachable):
-            raise
-        return None, _change_counts[reader.cluster.pk]
-    return answer.authRevision, _change_counts[reader.cluster.pk]
-
-
-_change_counts: Counter[int] = Counter()
-"""The number of changes to users and roles, by connection ID."""
+    except Unreachable:
+        raise
+    except ClusterError:
+        return None
+    return Revision(answer.authRevision, answer.enabled)
 
 
 def is_absent(error: ClusterError) -> bool:
@@ -182,11 +184,8 @@ def disable(writer: Writer) -> None:
 
 
 def _change(writer: Writer, call: Callable[[Client], object]) -> None:
-    try:
-        with writer.sending() as client:
-            call(client)
-    finally:
-        _change_counts[writer.cluster.pk] += 1
+    with writer.sending() as client:
+        call(client)
 
 
 def try_sign_in(cluster: Cluster) -> None:

@@ -1,126 +1,119 @@
-"""Caches a cluster's directory: all of its users and roles.
+"""Reads and caches a cluster's directory: all of its users and roles.
 
-etcd returns the details of only one user or role per call, so a large directory is slow to read.
-Each page request makes up to CALLS_MAX calls, and shows how many users and roles are still unread.
-The results are kept until the auth revision changes, which happens whenever a user or role changes
-(spec/auth.md §2)."""
+etcd returns the details of only one user or role per call, so a large directory is read over
+several page requests. Such a reading lists the names once, and then fetches up to CALLS_MAX of them
+per request. It finishes even if users or roles change meanwhile. Later visits reuse it until the
+auth revision changes, which happens whenever a user or role changes (spec/auth.md §2)."""
 
 from __future__ import annotations
 
+import secrets
 import threading
-import time
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
-from functools import partial
-from typing import TypeVar
+
+from django.utils import timezone
 
 from console.cluster_api import auth
 from console.cluster_api.reader import Reader
 from console.domain.users.directory import Directory, EtcdRole, EtcdUser
 
-UserOrRole = TypeVar("UserOrRole")
-
 CALLS_MAX = 200
 """The maximum number of etcd users and roles that are fetched for one page request."""
 
-KEPT_SECONDS = 60.0
-"""How long users and roles are cached if the cluster has no auth revision (before etcd 3.5)."""
-
-DIRECTORIES_MAX = 32
-"""The maximum number of cluster connections whose users and roles are cached."""
+READINGS_MAX = 32
+"""The maximum number of readings that are cached, for all connections together."""
 
 
-@dataclass(slots=True)
-class _CachedDirectory:
-    """The users and roles of one connection that have been read so far.
+class Reading:
+    """One pass over a cluster's users and roles. Several threads may share it.
 
-    `revision` is a pair: the cluster's auth revision (None before etcd 3.5), and the number of
-    changes made through this console. In `users` and `roles`, None means that the user or role no
-    longer exists."""
+    `directory` is None until all of them have been fetched, so no page can answer from a part.
+    `revision` is the result of `auth.revision` before the names were listed."""
 
-    revision: tuple[int | None, int]
-    began_at: float
-    is_complete: bool = False
-    lock: threading.Lock = field(default_factory=threading.Lock)
-    users: dict[str, EtcdUser | None] = field(default_factory=dict)
-    roles: dict[str, EtcdRole | None] = field(default_factory=dict)
+    def __init__(self, reader: Reader, revision: auth.Revision | None) -> None:
+        self.id = secrets.token_hex(8)
+        self.connection = _connection_of(reader)
+        self.revision = revision
+        self.began_at = timezone.now()
+        self.directory: Directory | None = None
+        self._lock = threading.Lock()
+        self._user_names = auth.user_names(reader)
+        self._role_names = auth.role_names(reader)
+        # None stands for a user or role that was deleted after the names were listed.
+        self._users: list[EtcdUser | None] = []
+        self._roles: list[EtcdRole | None] = []
+
+    @property
+    def total(self) -> int:
+        return len(self._user_names) + len(self._role_names)
+
+    @property
+    def fetched(self) -> int:
+        return len(self._users) + len(self._roles)
+
+    def advance(self, reader: Reader) -> None:
+        """Fetch up to CALLS_MAX more users and roles. Raises `ClusterError` if a call fails; the
+        reading can then be continued."""
+        with self._lock:
+            for _ in range(min(CALLS_MAX, self.total - self.fetched)):
+                self._fetch_next(reader)
+            if self.fetched == self.total:
+                users = tuple(user for user in self._users if user)
+                self.directory = Directory(users, tuple(role for role in self._roles if role))
+
+    def _fetch_next(self, reader: Reader) -> None:
+        if len(self._users) < len(self._user_names):
+            name = self._user_names[len(self._users)]
+            self._users.append(auth.get_or_none(auth.user, reader, name))
+        else:
+            name = self._role_names[len(self._roles)]
+            self._roles.append(auth.get_or_none(auth.role, reader, name))
 
 
 class DirectoryCache:
-    """A thread-safe cache of each cluster's users and roles."""
+    """A thread-safe cache of the most recently used readings."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._known: dict[tuple[object, ...], _CachedDirectory] = {}
+        self._readings: dict[str, Reading] = {}
 
-    def read(self, reader: Reader, *, calls_max: int | None = None) -> Directory:
-        """Return the cluster's users and roles. Those that aren't cached yet are fetched with at
-        most `calls_max` calls (default CALLS_MAX), so the result may be incomplete."""
-        calls_max = CALLS_MAX if calls_max is None else calls_max
+    def read(self, reader: Reader, continued_id: str = "") -> Reading:
+        """Return a reading of the cluster's users and roles. Raises `ClusterError`.
+
+        If `continued_id` is the ID of an unfinished reading, that reading advances. Otherwise the
+        result is as new as the cluster's auth revision. A directory that is too large for one
+        request isn't fetched yet, so that the rest of the page appears at once."""
+        reading = self._unfinished(reader, continued_id) or self._current(reader)
+        with self._lock:
+            self._readings.pop(reading.id, None)
+            self._readings[reading.id] = reading  # the most recently used one is last
+            if len(self._readings) > READINGS_MAX:
+                del self._readings[next(iter(self._readings))]
+        if reading.directory is None and (continued_id or reading.total <= CALLS_MAX):
+            reading.advance(reader)
+        return reading
+
+    def _unfinished(self, reader: Reader, reading_id: str) -> Reading | None:
+        for reading in self._of_connection(reader):
+            if reading.id == reading_id and reading.directory is None:
+                return reading
+        return None
+
+    def _current(self, reader: Reader) -> Reading:
         revision = auth.revision(reader)
-        user_names = auth.user_names(reader)
-        role_names = auth.role_names(reader)
-        known = self._find_or_create(reader, revision)
-        with known.lock:
-            calls_left = _fetch_missing(
-                known.roles, role_names, calls_max, partial(auth.get_or_none, auth.role, reader)
-            )
-            calls_left = _fetch_missing(
-                known.users, user_names, calls_left, partial(auth.get_or_none, auth.user, reader)
-            )
-            known.is_complete = calls_left > 0
-            users = [known.users[name] for name in user_names if name in known.users]
-            roles = [known.roles[name] for name in role_names if name in known.roles]
-        return Directory(
-            users=tuple(entry for entry in users if entry),
-            roles=tuple(entry for entry in roles if entry),
-            users_left_out=len(user_names) - len(users),
-            roles_left_out=len(role_names) - len(roles),
-        )
+        for reading in self._of_connection(reader):
+            if revision is not None and reading.revision == revision:
+                return reading
+        return Reading(reader, revision)
 
-    def forget(self) -> None:
+    def _of_connection(self, reader: Reader) -> list[Reading]:
+        connection = _connection_of(reader)
         with self._lock:
-            self._known.clear()
-
-    def _find_or_create(self, reader: Reader, revision: tuple[int | None, int]) -> _CachedDirectory:
-        cluster = reader.cluster
-        now = time.monotonic()
-        cache_key = (cluster.pk, cluster.user_name, cluster.changed_at)
-        with self._lock:
-            known = self._known.pop(cache_key, None)
-            if known is None or known.revision != revision or _is_stale(known, now):
-                known = _CachedDirectory(revision, now)
-            self._known[cache_key] = known  # the most recently used entry is last
-            while len(self._known) > DIRECTORIES_MAX:
-                del self._known[next(iter(self._known))]
-            return known
+            return [one for one in self._readings.values() if one.connection == connection]
 
 
-def _is_stale(known: _CachedDirectory, now: float) -> bool:
-    """Whether the cached users and roles of a connection must be read again.
-
-    Without an auth revision, changes by other clients can't be detected. The cache then only serves
-    to continue an incomplete read, for at most KEPT_SECONDS."""
-    auth_revision, _ = known.revision
-    has_revision = auth_revision is not None
-    return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
-
-
-def _fetch_missing(
-    known: dict[str, UserOrRole],
-    names: Iterable[str],
-    calls_max: int,
-    read: Callable[[str], UserOrRole],
-) -> int:
-    """Fetch the users or roles in `names` that the cache `known` lacks, with at most `calls_max`
-    calls of `read`. Return how many of the allowed calls remain."""
-    for name in names:
-        if calls_max <= 0:
-            break
-        if name not in known:
-            known[name] = read(name)
-            calls_max -= 1
-    return calls_max
+def _connection_of(reader: Reader) -> tuple[object, ...]:
+    cluster = reader.cluster
+    return cluster.pk, cluster.user_name, cluster.changed_at
 
 
 directories = DirectoryCache()

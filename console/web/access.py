@@ -34,6 +34,7 @@ from django_htmx.middleware import HtmxDetails
 
 from console.audit_log import note_refusal, reveal
 from console.cluster_api import Reader, Writer, clients
+from console.cluster_api.directory_cache import Reading
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.cluster_api.read_slots import read_slot
@@ -78,13 +79,14 @@ class ReadOnly(PermissionDenied):
 
 class ConsoleRequest(HttpRequest):
     """The type of an HTTP request to a cluster's page. It declares the attributes that `@allow`
-    adds."""
+    adds, and `reading`, which `pages/users/reading.py` adds on first use."""
 
     cluster: Cluster
     role: Role
     reader: Reader
     user: Account
     htmx: HtmxDetails
+    reading: Reading
 
 
 class WriteRequest(ConsoleRequest):

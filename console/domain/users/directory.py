@@ -9,8 +9,11 @@ key range."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
 
 from console.domain.users.spans import SHAPES, Span, earlier, shape_of, span_of, union
 
@@ -24,7 +27,7 @@ RIGHTS = (READ, WRITE)
 KINDS = {"read": "read", "write": "write", "readwrite": "read and write"}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Permission:
     """A role's permission on a range. `kind` is read, write or readwrite; `key` and `range_end` are
     as in etcd's API."""
@@ -33,7 +36,7 @@ class Permission:
     key: bytes
     range_end: bytes
 
-    @property
+    @cached_property
     def span(self) -> Span:
         return span_of(self.key, self.range_end)
 
@@ -88,37 +91,34 @@ class EtcdUser:
         return ROOT in self.roles
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Directory:
-    """A cluster's users and roles. `users_left_out` and `roles_left_out` count those not yet
-    fetched."""
+    """All users and roles of a cluster."""
 
     users: tuple[EtcdUser, ...]
     roles: tuple[EtcdRole, ...]
-    users_left_out: int = 0
-    roles_left_out: int = 0
-
-    @property
-    def is_complete(self) -> bool:
-        return not self.users_left_out and not self.roles_left_out
-
-    @property
-    def users_total(self) -> int:
-        return len(self.users) + self.users_left_out
-
-    @property
-    def roles_total(self) -> int:
-        return len(self.roles) + self.roles_left_out
 
     def roles_of(self, user: EtcdUser) -> tuple[EtcdRole, ...]:
         """Return the roles of a user. A role that isn't in `self.roles` is returned without
         permissions. For example, etcd lets a user have the role root without creating that role
         (spec/auth.md §3)."""
-        by_name = {role.name: role for role in self.roles}
-        return tuple(by_name.get(name, EtcdRole(name)) for name in user.roles)
+        return tuple(self._roles_by_name.get(name, EtcdRole(name)) for name in user.roles)
 
     def holders_of(self, role: str) -> tuple[str, ...]:
-        return tuple(user.name for user in self.users if role in user.roles)
+        """Return the names of the users who have `role`."""
+        return tuple(self._holders_by_role.get(role, ()))
+
+    @cached_property
+    def _roles_by_name(self) -> dict[str, EtcdRole]:
+        return {role.name: role for role in self.roles}
+
+    @cached_property
+    def _holders_by_role(self) -> dict[str, list[str]]:
+        holders: dict[str, list[str]] = {}
+        for user in self.users:
+            for role in user.roles:
+                holders.setdefault(role, []).append(user.name)
+        return holders
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,45 +165,52 @@ class Decision:
     def is_partly_allowed(self) -> bool:
         return not self.is_allowed and any(piece.grant for piece in self.pieces)
 
-    @property
-    def allowing_grants(self) -> tuple[Grant, ...]:
-        """Return the distinct grants that allow access to some part of the key range."""
-        return tuple(dict.fromkeys(piece.grant for piece in self.pieces if piece.grant))
-
 
 def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
     """Decide whether `roles` give `right` (read or write) on the whole key range `span`."""
     if any(role.is_root for role in roles):
         return Decision(right, span, True, is_root=True)
-    grants = [Grant(role.name, permission) for role in roles for permission in role.permissions]
+    grants = _grants_on(span, roles)
     matching = [grant for grant in grants if right in grant.permission.rights]
     wrong_kind = [grant for grant in grants if right not in grant.permission.rights]
     pieces = tuple(
         piece
         if piece.grant
         else Piece(piece.span, None, _overlapping_grants(piece.span, wrong_kind))
-        for piece in cut(span, matching)
+        for piece in _cut(span, matching)
     )
     return Decision(right, span, all(piece.grant for piece in pieces), False, pieces)
+
+
+def _grants_on(span: Span, roles: Sequence[EtcdRole]) -> tuple[Grant, ...]:
+    """Return the permissions of `roles` that include at least one key of the range `span`."""
+    return tuple(
+        Grant(role.name, permission)
+        for role in roles
+        for permission in role.permissions
+        if permission.span.overlaps(span)
+    )
 
 
 def _overlapping_grants(span: Span, grants: Sequence[Grant]) -> tuple[Grant, ...]:
     return tuple(grant for grant in grants if grant.permission.span.overlaps(span))
 
 
-def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
-    """Split the key range `span` into consecutive pieces, each covered by one grant or by none."""
+def _cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
+    """Split the key range `span` into consecutive pieces, each covered by one grant or by none. All
+    `grants` must overlap it. Of several grants, a piece gets the one that ends last."""
+    ahead = deque(sorted(grants, key=lambda grant: grant.permission.span.start))
     at = span.start
     while not Span(at, span.end).is_empty:
-        best = _grant_ending_last(at, grants)
+        begun = []
+        while ahead and ahead[0].permission.span.start <= at:
+            begun.append(ahead.popleft())
+        best = _grant_ending_last(at, begun)
         if best is not None:
             end = earlier(best.permission.span.end, span.end)
         else:
             # The uncovered piece ends where the next grant begins.
-            spans = [grant.permission.span for grant in grants]
-            starts = [granted.start for granted in spans if not granted.is_empty]
-            inside = [start for start in starts if start > at and start in span]
-            end = min(inside, default=span.end)
+            end = ahead[0].permission.span.start if ahead else span.end
         yield Piece(Span(at, end), best)
         if end is None:
             return
@@ -238,34 +245,47 @@ def readable(roles: Sequence[EtcdRole]) -> tuple[Span, ...]:
     )
 
 
+class Coverage(StrEnum):
+    """How much of a key range a user or role may read, or write."""
+
+    ALL = "allowed"
+    PART = "partly-allowed"
+    NONE = "denied"
+
+
 @dataclass(frozen=True, slots=True)
 class RangeAccess:
-    """Whether one user or role may read and write a key range, and through which grants."""
+    """The access of one user or role to a key range. `grants` are its permissions on at least one
+    key of the range. They are empty for the role root, which needs none."""
 
     name: str
-    reads: Decision
-    writes: Decision
+    reads: Coverage
+    writes: Coverage
+    grants: tuple[Grant, ...] = ()
+    is_root: bool = False
 
     @property
-    def decisions(self) -> tuple[Decision, Decision]:
+    def coverages(self) -> tuple[Coverage, Coverage]:
         return self.reads, self.writes
 
     @property
     def allows_any_key(self) -> bool:
-        return any(decision.is_allowed or decision.is_partly_allowed for decision in self.decisions)
-
-    @property
-    def allowing_grants(self) -> tuple[Grant, ...]:
-        """The distinct grants that allow reading or writing a part of the range."""
-        return tuple(
-            dict.fromkeys(
-                grant for decision in self.decisions for grant in decision.allowing_grants
-            )
-        )
+        return self.is_root or bool(self.grants)
 
 
 def range_access(name: str, roles: Sequence[EtcdRole], span: Span) -> RangeAccess:
-    return RangeAccess(name, decide(roles, READ, span), decide(roles, WRITE, span))
+    """Return the access to the key range `span` that `roles` give the user or role `name`."""
+    if any(role.is_root for role in roles):
+        return RangeAccess(name, Coverage.ALL, Coverage.ALL, is_root=True)
+    grants = _grants_on(span, roles)
+    return RangeAccess(name, _coverage(grants, READ, span), _coverage(grants, WRITE, span), grants)
+
+
+def _coverage(grants: Sequence[Grant], right: str, span: Span) -> Coverage:
+    granted = union(grant.permission.span for grant in grants if right in grant.permission.rights)
+    if not granted:
+        return Coverage.NONE
+    return Coverage.ALL if granted[0].covers(span) else Coverage.PART
 
 
 def principals_with_access(
@@ -297,15 +317,15 @@ class UsersByAccess:
 
 
 def users_by_access(directory: Directory) -> UsersByAccess:
-    def named(users: Sequence[EtcdUser]) -> tuple[str, ...]:
-        return tuple(user.name for user in users)
-
-    users = directory.users
-    limited = [user for user in users if not user.is_admin and _has_any_permission(directory, user)]
-    without = [user for user in users if not user.is_admin and user not in limited]
-    return UsersByAccess(
-        named([user for user in users if user.is_admin]), named(limited), named(without)
-    )
+    admins, limited, without = [], [], []
+    for user in directory.users:
+        if user.is_admin:
+            admins.append(user.name)
+        elif _has_any_permission(directory, user):
+            limited.append(user.name)
+        else:
+            without.append(user.name)
+    return UsersByAccess(tuple(admins), tuple(limited), tuple(without))
 
 
 def _has_any_permission(directory: Directory, user: EtcdUser) -> bool:

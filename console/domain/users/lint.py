@@ -110,9 +110,13 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
     """Report a role's permissions that its other permissions cover completely or partly."""
     for permission in role.permissions:
         span = permission.span
-        siblings = tuple(other for other in role.permissions if other is not permission)
         if span.is_empty or role.is_root:
             continue
+        siblings = tuple(
+            other
+            for other in role.permissions
+            if other is not permission and other.span.overlaps(span)
+        )
         rest = EtcdRole(role.name, siblings)
         if all(decide([rest], right, span).is_allowed for right in permission.rights):
             what = "The other permissions of this role already cover it, so it has no effect."
@@ -163,7 +167,7 @@ def _role_findings(directory: Directory) -> Iterator[Finding]:
             what = "This role has no permissions."
             remedy = "Grant it a permission, or delete it."
             yield Finding("no-permissions", NOTE, what, remedy, role=role.name)
-        if not directory.users_left_out and not directory.holders_of(role.name):
+        if not directory.holders_of(role.name):
             what = "No user has this role."
             remedy = "Grant it to a user, or delete it."
             yield Finding("unused", NOTE, what, remedy, role=role.name)
@@ -171,7 +175,7 @@ def _role_findings(directory: Directory) -> Iterator[Finding]:
 
 def _user_findings(directory: Directory) -> Iterator[Finding]:
     known = {user.name: user for user in directory.users}
-    if directory.users and ROOT not in known and not directory.users_left_out:
+    if directory.users and ROOT not in known:
         what = "There is no root user, so authentication can't be enabled."
         yield Finding("no-root", NOTE, what, "Create the root user with the root role.", user=ROOT)
     for user in directory.users:

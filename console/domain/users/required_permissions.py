@@ -110,6 +110,13 @@ def sufficient_roles(
 ) -> tuple[str, ...]:
     """Return the names of the `candidates` that would each allow the request, if granted in
     addition to the roles that the user already has (`held`)."""
+    missing = [
+        (requirement.right, gap)
+        for requirement, decision in evaluate(held, requirements).parts
+        for gap in decision.missing
+    ]
     return tuple(
-        role.name for role in candidates if evaluate((*held, role), requirements).is_allowed
+        role.name
+        for role in candidates
+        if all(decide([role], right, gap).is_allowed for right, gap in missing)
     )

@@ -30,7 +30,7 @@ class Span:
     def overlaps(self, other: Span) -> bool:
         """Whether the spans have a key in common."""
         start = max(self.start, other.start)
-        return not Span(start, earlier(self.end, other.end)).is_empty
+        return (self.end is None or start < self.end) and (other.end is None or start < other.end)
 
     def covers(self, other: Span) -> bool:
         return self.start <= other.start and earlier(self.end, other.end) == other.end

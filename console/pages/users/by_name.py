@@ -72,12 +72,12 @@ def delete(
     command: str,
     detail: str,
     carry_out: Callable[[], None],
-    extra_context: dict[str, Any],
+    extra_context: Callable[[], dict[str, Any]],
 ) -> HttpResponse:
     """Ask for confirmation, and then call `carry_out` to delete the user or role `name`.
 
     `command` (the equivalent etcdctl command) and `detail` go into the audit log. `extra_context`
-    is added to the template context of the confirmation page."""
+    is called only for the confirmation page, and adds to its template context."""
     display_name = show(name.encode())
     error = ""
     if request.method == "POST":
@@ -93,7 +93,7 @@ def delete(
     ) | {
         "confirm_error": error,
         "back": kind.page(request, name),
-        **extra_context,
+        **extra_context(),
     }
     template = f"users/delete_{kind.noun}.html"
     return render(request, template, context, status=422 if error else 200)

@@ -12,15 +12,15 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, auth
-from console.cluster_api.directory_cache import directories
 from console.cluster_api.identity import connection_user
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
-from console.domain.users.directory import Directory, Permission, principals_with_access
+from console.domain.users.directory import Permission, principals_with_access
 from console.domain.users.spans import SHAPES, Span, bounds, span_of
 from console.equivalents.etcdctl import Etcdctl
 from console.models import Cluster
 from console.monitoring.sampler import sampler
+from console.pages.users.reading import reading_of, unfinished_progress
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain, sentence
 from console.web.forms import Form, KeyField, ParsedField
@@ -61,13 +61,15 @@ def users_context(
 
 
 def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view to show an error page if a user or role is missing or may not be read."""
+    """Decorate a view to show an error page if a user or role is missing or may not be read.
+
+    While a page continues a reading of the users and roles, the view doesn't run (reading.py)."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
         try:
             sampler.check_leader(request.cluster)
-            return view(request)
+            return unfinished_progress(request) or view(request)
         except Denied as error:
             return refused(request, error)
         except ClusterError as error:
@@ -190,11 +192,6 @@ def refusal(error: ClusterError) -> str:
     return f"The cluster rejected the request: {text}."
 
 
-def directory_of(request: ConsoleRequest) -> Directory:
-    """Return the cluster's users and roles from a cache, which may not have loaded them all yet."""
-    return directories.read(request.reader)
-
-
 def ctl(request: ConsoleRequest) -> Etcdctl:
     """Return the builder of etcdctl command lines for the request's cluster."""
     return etcdctl_for(request.cluster)
@@ -206,15 +203,13 @@ def bounds_text(permission: Permission) -> str:
 
 def range_access_context(request: ConsoleRequest, span: Span) -> dict[str, Any]:
     """Return the template context with the users and roles that can access any key in `span`."""
-    directory = directory_of(request)
-    users, roles = principals_with_access(directory, span)
-    return {
-        "span": span,
-        "touch_users": users,
-        "touch_roles": roles,
-        "directory": directory,
-        "is_enabled": auth.is_enabled(request.reader),
-    }
+    reading = reading_of(request)
+    is_enabled = auth.is_enabled(request.reader)
+    context: dict[str, Any] = {"span": span, "reading": reading, "is_enabled": is_enabled}
+    if reading.directory:
+        users, roles = principals_with_access(reading.directory, span)
+        context |= {"touch_users": users, "touch_roles": roles}
+    return context
 
 
 def access_url(cluster: Cluster, view: str, **names: str | bytes) -> str:

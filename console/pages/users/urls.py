@@ -5,6 +5,7 @@ from django.urls import path
 from console.pages.users import (
     views_auth,
     views_own,
+    views_passwords,
     views_roles,
     views_team,
     views_tester,
@@ -26,7 +27,7 @@ pages = [
     path("/role/grant", views_roles.grant_permission, name="grant_permission"),
     path("/role/revoke", views_roles.revoke_permission, name="revoke_permission"),
     path("/permissions", views_tester.check_access, name="permissions"),
-    path("/permissions/passwords", views_tester.try_passwords, name="try_passwords"),
+    path("/permissions/passwords", views_passwords.try_passwords, name="try_passwords"),
     path("/access", views_own.access, name="access"),
     path("/access/own", views_own.own_access, name="own_access"),
     path("/key/access", views_own.key_access, name="key_access"),

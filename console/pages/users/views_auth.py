@@ -28,10 +28,10 @@ from console.pages.users import steps
 from console.pages.users.forms import (
     PasswordForm,
     ctl,
-    directory_of,
     users_context,
     with_error_pages,
 )
+from console.pages.users.reading import reading_of
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
@@ -87,16 +87,15 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
             step.apply(request)
         _store_credentials(request, name, password)
         return _enable(request, form)
-    directory = directory_of(request)
-    user_groups = users_by_access(directory)
-    context = {
-        "steps": plan,
-        "console_user": name,
-        "directory": directory,
-        "admins": dict.fromkeys([ROOT, name, *user_groups.admins]),
-        "limited": [user for user in user_groups.limited if user != ROOT],
-        "without": [user for user in user_groups.without if user not in (ROOT, name)],
-    }
+    reading = reading_of(request)
+    context: dict[str, Any] = {"steps": plan, "console_user": name, "reading": reading}
+    if reading.directory:
+        user_groups = users_by_access(reading.directory)
+        context |= {
+            "admins": list(dict.fromkeys([ROOT, name, *user_groups.admins])),
+            "limited": [user for user in user_groups.limited if user not in (ROOT, name)],
+            "without": [user for user in user_groups.without if user not in (ROOT, name)],
+        }
     return _render_form(request, "enable", form, context)
 
 

@@ -10,11 +10,11 @@ from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.cluster_api import Denied, auth
+from console.cluster_api import auth
 from console.cluster_api.own_access import count_keys
 from console.domain.byte_text import show
 from console.domain.roles import Role
-from console.domain.users.directory import KINDS, ROOT, Directory, EtcdRole, Permission
+from console.domain.users.directory import KINDS, ROOT, EtcdRole, Permission
 from console.domain.users.lint import unusual_range
 from console.domain.users.spans import SHAPES
 from console.pages.users import by_name, steps
@@ -25,11 +25,11 @@ from console.pages.users.forms import (
     RangeForm,
     bounds_text,
     ctl,
-    directory_of,
     name_of,
     users_context,
     with_error_pages,
 )
+from console.pages.users.reading import holders_context, reading_of
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import InvalidInput, bytes_of, number_of
@@ -51,46 +51,30 @@ class PermissionForm(RangeForm):
 @with_error_pages
 def roles(request: ConsoleRequest) -> HttpResponse:
     """List the roles, filtered by the search text in the query parameter `q`."""
-    names = auth.role_names(request.reader)
+    reading = reading_of(request)
+    directory = reading.directory
+    names = [one.name for one in directory.roles] if directory else auth.role_names(request.reader)
     query = request.GET.get("q", "").strip()
     matching = [name for name in names if query.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
-    directory = directory_of(request)
-    loaded = {etcd_role.name: etcd_role for etcd_role in directory.roles}
     page = matching[skip : skip + PAGE_ROLES]
-    fetched_roles = auth.roles(request.reader, [name for name in page if name not in loaded])
-    loaded |= {etcd_role.name: etcd_role for etcd_role in fetched_roles}
-    shown = [loaded[name] for name in page if name in loaded]
+    rows: list[tuple[EtcdRole, tuple[str, ...] | None]]
+    if directory:
+        rows = [
+            (one, directory.holders_of(one.name)) for one in directory.roles if one.name in page
+        ]
+    else:  # only the roles' users need the reading
+        rows = [(one, None) for one in auth.roles(request.reader, page)]
     context = users_context(request, "roles") | {
         "command": ctl(request).line("role list"),
-        "rows": [(etcd_role, directory.holders_of(etcd_role.name)) for etcd_role in shown],
-        "directory": directory,
+        "rows": rows,
+        "reading": reading,
         "q": query,
         "total": len(names),
         "found": len(matching),
         **pager(request, skip, PAGE_ROLES, len(matching), q=query),
     }
     return render(request, "users/roles.html", context)
-
-
-def _holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Return the template context whose `holders` lists the users who have `role`.
-
-    The list is incomplete if not all users are loaded yet. It is None if the cluster denies listing
-    the users."""
-    try:
-        directory = directory_of(request)
-    except Denied:
-        return {"holders": None, "directory": None}
-    return {"holders": directory.holders_of(role), "directory": directory}
-
-
-def _all_holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """Like `_holders_context`, but `holders` is also None if the list could be incomplete."""
-    context = _holders_context(request, role)
-    directory = context["directory"]
-    is_complete = isinstance(directory, Directory) and not directory.users_left_out
-    return context if is_complete else {"holders": None}
 
 
 @allow(Role.OPERATOR)
@@ -104,7 +88,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
     context = users_context(request, "roles", shown) | {
         "etcd_role": stored or EtcdRole(name),
         "is_stored": stored is not None,
-        **_holders_context(request, name),
+        **holders_context(request, name),
         "form": PermissionForm(request),
         "command": ctl(request).line("role get", name),
     }
@@ -135,7 +119,7 @@ def delete_role(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("role delete", name),
         detail=f"with {'; '.join(granted) or 'no permissions'}",
         carry_out=lambda: auth.delete_role(request.writer, name),
-        extra_context={"etcd_role": etcd_role, **_all_holders_context(request, name)},
+        extra_context=lambda: {"etcd_role": etcd_role, **holders_context(request, name)},
     )
 
 
@@ -183,7 +167,7 @@ def _grant_preview_context(
         "odd": unusual_range(permission),
         "replaced": next((held for held in on_same_range if held != permission), None),
         "is_same": role.has_exactly(permission),
-        **_all_holders_context(request, role.name),
+        **holders_context(request, role.name),
     }
 
 
@@ -220,7 +204,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "etcd_role": etcd_role,
         "permission": permission,
         "count": count_keys(request.reader, permission.span),
-        **_all_holders_context(request, name),
+        **holders_context(request, name),
         "is_dialog": is_dialog(request),
         "digest": digest,
         "is_stale": is_stale,

@@ -5,7 +5,6 @@ add users to the team, or to continue after a failure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode
@@ -28,10 +27,10 @@ from console.pages.users import steps
 from console.pages.users.forms import (
     DigestForm,
     NameField,
-    directory_of,
     users_context,
     with_error_pages,
 )
+from console.pages.users.reading import holders_context
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow, as_console_admin
 from console.web.errors import form_again
@@ -131,12 +130,15 @@ def team_access(request: WriteRequest) -> HttpResponse:
         "form": form,
         "has_single_sign_on": bool(settings.OIDC_ISSUER),
         "is_enabled": auth.is_enabled(request.reader),
-        "user_names": auth.user_names(request.reader)[:USERS_MAX],
+        "user_names": auth.user_names(request.reader),
     }
     if form.is_valid():
-        context |= _preview(request, form.team())
+        team = form.team()
+        context |= _preview(request, team)
         if DigestForm.confirms(request, context["digest"]):
             return _apply(request, context | {"query": urlencode(form.confirmed_values())})
+        if context["role_exists"]:
+            context |= _other_holders_context(request, team)
         if request.method == "POST":
             return render(request, "users/team.html", context | {"is_stale": True}, status=409)
     return render(request, "users/team.html", context, status=form.status)
@@ -156,14 +158,13 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
             plan.append(steps.create_user(request, name, passwords[name], how))
         if name in passwords or team.role not in existing[name].roles:
             plan.append(steps.grant_role(request, name, team.role))
-    holders = directory_of(request).holders_of(team.role) if role else ()
     other_permissions = [
         permission for permission in current_permissions if permission != team.permission
     ]
     accounts = {account.username for account in Account.objects.filter(username__in=team.people)}
     new_accounts = [name for name in team.people if name not in accounts]
     console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
-    granted = _accounts_lacking_role(request, console_role, team.people, holders)
+    granted = _accounts_lacking_role(request, team, console_role, role_exists=role is not None)
     return {
         "team": team,
         "new_accounts": new_accounts,
@@ -177,26 +178,40 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
         "other_permissions": [
             other for other in other_permissions if other.span != team.permission.span
         ],
-        "other_holders": [name for name in holders if name not in team.users],
+        "role_exists": role is not None,
         "digest": steps.digest(plan, current_permissions, new_accounts, granted),
     }
 
 
+def _other_holders_context(request: ConsoleRequest, team: Team) -> dict[str, Any]:
+    """Like `holders_context`, without the users that the form names."""
+    context = holders_context(request, team.role)
+    if context["holders"]:
+        context["holders"] = [name for name in context["holders"] if name not in team.users]
+    return context
+
+
 def _accounts_lacking_role(
-    request: ConsoleRequest, role: Role, people: Sequence[str], holders: Sequence[str]
+    request: ConsoleRequest, team: Team, role: Role, *, role_exists: bool
 ) -> list[Account]:
     """Return the team's existing console accounts that don't have at least `role` yet.
 
-    `holders` are the etcd users that have the team's etcd role. The team's accounts are:
+    The team's accounts are:
 
-    - the accounts named in `people`;
-    - the accounts named in `holders` that got their console role from this form earlier. The form
-      sets `needs_own_user` on such grants."""
+    - the accounts named in `team.people`;
+    - the accounts that got their console role from this form earlier, and whose etcd user has the
+      team's etcd role. The form sets `needs_own_user` on such grants. Only these etcd users are
+      read, so that confirming never waits for a reading of all users."""
     if not _manages_accounts(request):
         return []
     grants = request.cluster.grants
-    earlier = grants.filter(needs_own_user=True, account__username__in=holders)
-    names = [*people, *earlier.values_list("account__username", flat=True)]
+    names = list(team.people)
+    if role_exists:
+        earlier = grants.filter(needs_own_user=True, role__lt=role)
+        users = auth.users(
+            request.reader, list(earlier.values_list("account__username", flat=True))
+        )
+        names += [user.name for user in users if team.role in user.roles]
     accounts = Account.objects.filter(username__in=names, is_admin=False)
     return list(accounts.exclude(pk__in=grants.filter(role__gte=role).values("account")))
 

@@ -13,11 +13,10 @@ from django import forms
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.audit_log import recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.identity import connection_user
 from console.domain.roles import Role
-from console.domain.users.directory import EtcdRole, EtcdUser
+from console.domain.users.directory import EtcdRole
 from console.domain.users.lint import LEVELS, lint
 from console.domain.users.required_permissions import (
     VERBS,
@@ -29,23 +28,18 @@ from console.domain.users.required_permissions import (
     sufficient_roles,
 )
 from console.domain.users.spans import Span
-from console.equivalents.etcdctl import Unquoted
 from console.monitoring.sampler import sampler
 from console.pages.users.forms import (
     NameField,
     RangeForm,
     ctl,
-    directory_of,
     range_access_context,
     users_context,
     with_error_pages,
 )
-from console.web.access import ConsoleRequest, WriteRequest, allow
+from console.pages.users.reading import reading_of
+from console.web.access import ConsoleRequest, allow
 from console.web.forms import CodeInput, LeaseField
-
-PIECES_SHOWN = 50
-"""The result splits a key range into allowed and denied pieces. This limits how many it shows."""
-PASSWORDS_TRIED_MAX = 50
 
 
 class TesterForm(RangeForm):
@@ -129,17 +123,16 @@ def _answer_context(
     reader = request.reader
     user_roles = auth.roles(reader, auth.user(reader, name).roles)
     answer = evaluate(user_roles, requirements)
-    roles_that_would_allow: list[str] = []
-    if not answer.is_allowed:
-        roles_that_would_allow = _roles_that_would_allow(request, user_roles, requirements)
-    return {
+    context = {
         "answer": answer,
         "held": user_roles,
-        "pieces_shown": PIECES_SHOWN,
-        "roles_that_would_allow": roles_that_would_allow,
         "missing": _missing_permissions(answer),
         "is_enabled": auth.is_enabled(reader),
     }
+    if not answer.is_allowed:
+        with suppress(Denied):  # without the root role, the other roles are unknown
+            context |= _sufficient_roles_context(request, user_roles, requirements)
+    return context
 
 
 def _missing_permissions(answer: RequestDecision) -> list[tuple[str, Span]]:
@@ -151,46 +144,25 @@ def _missing_permissions(answer: RequestDecision) -> list[tuple[str, Span]]:
     ]
 
 
-def _roles_that_would_allow(
+def _sufficient_roles_context(
     request: ConsoleRequest, user_roles: list[EtcdRole], requirements: list[Requirement]
-) -> list[str]:
-    names = {role.name for role in user_roles}
-    try:
-        other_roles = [role for role in directory_of(request).roles if role.name not in names]
-    except Denied:
-        return []
-    return list(sufficient_roles(user_roles, other_roles, requirements))
+) -> dict[str, Any]:
+    reading = reading_of(request)
+    if reading.directory is None:
+        return {"reading": reading}
+    names = sufficient_roles(user_roles, reading.directory.roles, requirements)
+    return {"reading": reading, "roles_that_would_allow": names}
 
 
 def _findings_context(request: ConsoleRequest) -> dict[str, Any]:
-    directory = directory_of(request)
+    reading = reading_of(request)
     is_enabled = auth.is_enabled(request.reader)
-    findings = lint(directory, is_enabled=is_enabled)
+    findings = lint(reading.directory, is_enabled=is_enabled) if reading.directory else []
     levels = [finding.level for finding in findings]
     return {
         "findings": findings,
         "counts": [(level, levels.count(level)) for level in LEVELS],
-        "directory": directory,
+        "reading": reading,
         "is_enabled": is_enabled,
-        "tried_max": PASSWORDS_TRIED_MAX,
         "command": ctl(request).line("role list"),
     }
-
-
-@allow(Role.ADMIN, "POST", writes=True)
-@with_error_pages
-def try_passwords(request: WriteRequest) -> HttpResponse:
-    """Try to sign in as each user with an empty password.
-
-    This is a POST, because a successful attempt creates a token.
-    """
-    context = _page_context(request, TesterForm(request)) | _findings_context(request)
-    users: tuple[EtcdUser, ...] = context["directory"].users[:PASSWORDS_TRIED_MAX]
-    command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
-    with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
-        results = {user.name: auth.try_empty_password(request.writer, user.name) for user in users}
-        unprotected = [name for name, result in results.items() if result == "open"]
-        certificate_only = [name for name, result in results.items() if result == "none"]
-        row.detail = f"open: {', '.join(unprotected) or 'none'}"
-    context |= {"open": unprotected, "certificate_only": certificate_only, "tried": users}
-    return render(request, "users/check.html", context)

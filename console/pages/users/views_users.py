@@ -36,7 +36,6 @@ from console.web.key_urls import number_of
 from console.web.layout import is_dialog, pager
 
 PAGE_USERS = 50
-COLUMNS_MAX = 24
 RANGES_COUNTED = 8
 """The most permissions that are listed, with their key counts, to confirm a role change."""
 
@@ -61,49 +60,26 @@ class UserRoleForm(Form):
     """Confirms granting or revoking a role. `do` is the action that the user was shown."""
 
     do = forms.ChoiceField(choices={"grant": "grant", "revoke": "revoke"})
-    back = forms.CharField(required=False)
 
 
 @allow(Role.OPERATOR)
 @with_error_pages
 def users(request: ConsoleRequest) -> HttpResponse:
-    """Show a matrix of users and their roles."""
+    """List the users with their roles, filtered by the search text in the query parameter `q`."""
     names = auth.user_names(request.reader)
     query = request.GET.get("q", "").strip()
-    role_words = request.GET.get("role", "").strip()
     matching = [name for name in names if query.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
-    shown = auth.users(request.reader, matching[skip : skip + PAGE_USERS])
-    columns, left_out = _columns(auth.role_names(request.reader), shown, role_words)
     context = users_context(request, "users") | {
         "command": ctl(request).line("user list"),
         "is_enabled": auth.is_enabled(request.reader),
-        "columns": columns,
-        "columns_left_out": left_out,
-        "rows": [
-            (etcd_user, [(role, role in etcd_user.roles) for role in columns])
-            for etcd_user in shown
-        ],
+        "etcd_users": auth.users(request.reader, matching[skip : skip + PAGE_USERS]),
         "total": len(names),
         "found": len(matching),
         "q": query,
-        "role_words": role_words,
-        **pager(request, skip, PAGE_USERS, len(matching), q=query, role=role_words),
+        **pager(request, skip, PAGE_USERS, len(matching), q=query),
     }
     return render(request, "users/list.html", context)
-
-
-def _columns(role_names: list[str], shown: list[EtcdUser], query: str) -> tuple[list[str], int]:
-    """Return the roles to show as columns, and the number of roles that don't fit.
-
-    Roles of the listed users have priority. The root role can be granted without having been
-    created, so it is always a candidate.
-    """
-    granted = {role for etcd_user in shown for role in etcd_user.roles}
-    names = [ROOT, *(name for name in role_names if name != ROOT)]
-    names = [name for name in names if query.lower() in show(name.encode()).lower()]
-    selected = sorted(names, key=lambda name: name not in granted)[:COLUMNS_MAX]
-    return [name for name in names if name in selected], len(names) - len(selected)
 
 
 @allow(Role.OPERATOR)
@@ -160,7 +136,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("user delete", name),
         detail=f"held {', '.join(etcd_user.roles) or 'no role'}",
         carry_out=carry_out,
-        extra_context={"etcd_user": etcd_user},
+        extra_context=lambda: {"etcd_user": etcd_user},
     )
 
 
@@ -216,8 +192,6 @@ def user_role(request: WriteRequest) -> HttpResponse:
     form = UserRoleForm.posted(request)
     if form.is_valid() and form.cleaned_data["do"] == verb:
         _grant_or_revoke(request, verb, etcd_user, role, command)
-        if form.cleaned_data["back"] == "matrix":
-            return redirect("users", request.cluster.slug)
         return redirect(USER.page(request, name))
     [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
     listed_permissions = etcd_role.permissions[:RANGES_COUNTED]
@@ -230,10 +204,8 @@ def user_role(request: WriteRequest) -> HttpResponse:
             (permission, count_keys(request.reader, permission.span))
             for permission in listed_permissions
         ],
-        "left_out": len(etcd_role.permissions) - len(listed_permissions),
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
-        "back": request.GET.get("back", ""),
     }
     template = "users/_user_role.html" if is_dialog(request) else "users/user_role.html"
     return render(request, template, context, status=409 if request.method == "POST" else 200)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from console.cluster_api.directory_cache import CALLS_MAX
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -124,14 +125,15 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     expect(page.locator("table.log")).to_contain_text("under /app/")
 
     create_user(page, "amy")
-    sidebar(page, "Access")
-    page.get_by_role("link", name="Grant app to amy").click()
+    page.get_by_label("Grant role").select_option("app")
+    page.get_by_role("button", name="Grant role…").click()
+    page.get_by_role("button", name="Grant role").click()
+    page.get_by_role("link", name="Revoke app").click()
     dialog = page.get_by_role("dialog")
     expect(dialog.locator(".points code")).to_contain_text("/app/")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     tab.assert_accessible()
-    dialog.get_by_role("button", name="Grant role").click()
-    expect(page.locator("a.held[href*='user=amy&role=app']")).to_be_visible()
+    dialog.get_by_role("link", name="Cancel").click()
 
     access_tab(page, "Check access")
     for key, verdict in (("/app/x", "allowed"), ("/apple", "denied")):
@@ -153,6 +155,28 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     page.get_by_label("Reason").fill("the exercise is over")
     page.get_by_role("button", name="Disable authentication").click()
     expect_state(page, "auth-off")
+
+
+def test_page_dialog_and_preview_name_the_last_of_many_users_without_a_click(
+    tab: Visit, auth_admin: AuthAdmin
+) -> None:
+    page = tab.page
+    auth_admin.role("vault", (0, b"/secrets/", b"/secrets0"))
+    for number in range(CALLS_MAX):
+        auth_admin.client.add_user(f"app-{number}", None)
+    auth_admin.user("zoe", "vault")
+    tab.open("/c/local/role?name=vault")
+    expect(page.locator("#holders a")).to_have_text(["zoe"])
+
+    auth_admin.user("zora", "vault")
+    page.get_by_role("link", name="Revoke read").click()
+    expect(page.get_by_role("dialog")).to_contain_text("2 users: zoe, zora")
+    expect(page.get_by_role("dialog").get_by_role("link", name="Cancel")).to_be_focused()
+
+    auth_admin.user("zuri", "vault")
+    tab.open("/c/local/roles/team?name=vault&kind=read")
+    page.get_by_label("Prefix").fill("/more/")
+    expect(page.locator("[data-state=other-users]")).to_contain_text("zoe, zora, zuri")
 
 
 def enable_by_mouse(tab: Visit) -> None:

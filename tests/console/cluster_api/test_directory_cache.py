@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from console.cluster_api import auth
-from console.cluster_api import directory_cache as directory
-from console.cluster_api.directory_cache import DirectoryCache
+from console.cluster_api import auth, directory_cache
+from console.cluster_api.directory_cache import DirectoryCache, Reading
 from console.domain.users.directory import EtcdRole, EtcdUser
 
 READER: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="", changed_at=0))
@@ -20,101 +19,119 @@ class FakeAuth:
     """A fake cluster with any number of users and roles that counts its calls."""
 
     def __init__(self, users: int, roles: int) -> None:
-        self.users = [f"u{number}" for number in range(users)]
+        self.users: dict[str, tuple[str, ...]] = {f"u{number}": () for number in range(users)}
         self.roles = [f"r{number}" for number in range(roles)]
-        self.revision: tuple[int | None, int] = (7, 0)
-        self.requested: list[str] = []
+        self.revision: auth.Revision | None = auth.Revision(7, True)
+        self.lists = 0
+        self.gets = 0
+
+    def change(self) -> None:
+        if self.revision:
+            self.revision = self.revision._replace(number=self.revision.number + 1)
+
+    def user_names(self, reader: Any) -> list[str]:
+        self.lists += 1
+        return list(self.users)
 
     def get(self, get: Any, reader: Any, name: str) -> EtcdUser | EtcdRole | None:
-        self.requested.append(name)
-        if name == "u1":
-            return None  # deleted since it was listed
-        return EtcdUser(name) if get is auth.user else EtcdRole(name)
+        self.gets += 1
+        if get is auth.role:
+            return EtcdRole(name)
+        return EtcdUser(name, self.users[name]) if name in self.users else None
 
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAuth:
     fake_auth = FakeAuth(users=25, roles=5)
+    monkeypatch.setattr(directory_cache, "CALLS_MAX", 10)
     monkeypatch.setattr(auth, "revision", lambda reader: fake_auth.revision)
-    monkeypatch.setattr(auth, "user_names", lambda reader: fake_auth.users)
+    monkeypatch.setattr(auth, "user_names", fake_auth.user_names)
     monkeypatch.setattr(auth, "role_names", lambda reader: fake_auth.roles)
     monkeypatch.setattr(auth, "get_or_none", fake_auth.get)
     return fake_auth
 
 
-def test_next_request_continues_reading_an_incomplete_user_list(fake: FakeAuth) -> None:
-    directories = DirectoryCache()
-    first = directories.read(READER, calls_max=10)
-    assert (len(first.roles), len(first.users)) == (5, 4)  # u1 is gone
-    assert (first.users_left_out, first.users_total) == (20, 24)
-    assert not first.is_complete
-    second = directories.read(READER, calls_max=10)
-    assert second.users_left_out == 10
-    complete = directories.read(READER, calls_max=10)
-    assert complete.is_complete and len(complete.users) == 24
-    assert len(fake.requested) == 30  # each of them once
-    directories.read(READER, calls_max=10)
-    assert len(fake.requested) == 30
+def visit(directories: DirectoryCache, reader: Any = READER) -> Reading:
+    """Open a page, and continue its reading to the end."""
+    reading = directories.read(reader)
+    for _ in range(3):
+        if reading.directory is None:
+            reading = directories.read(reader, reading.id)
+    assert reading.directory is not None
+    return reading
 
 
-@pytest.mark.parametrize("revision", [(8, 0), (7, 1)])
-def test_change_of_a_user_invalidates_the_cached_user_list(fake: FakeAuth, revision) -> None:
+def test_large_directory_is_hidden_until_its_last_part_is_fetched(fake: FakeAuth) -> None:
     directories = DirectoryCache()
-    directories.read(READER, calls_max=100)
+    reading = directories.read(READER)
+    for fetched in (0, 10, 20):
+        assert (reading.fetched, reading.total, reading.directory) == (fetched, 30, None)
+        reading = directories.read(READER, reading.id)
+    assert reading.directory is not None
+    assert (len(reading.directory.users), len(reading.directory.roles)) == (25, 5)
+    assert directories.read(READER) is reading
+    assert (fake.lists, fake.gets) == (1, 30)
+
+
+def test_small_directory_is_read_by_the_first_request(fake: FakeAuth) -> None:
+    fake.users = {"amy": ("r0",)}
+    assert DirectoryCache().read(READER).directory is not None
+
+
+@pytest.mark.parametrize("revision", [auth.Revision(7, True), None], ids=["3.5", "3.4"])
+def test_reading_finishes_although_users_change_and_other_visits_begin(
+    fake: FakeAuth, revision: auth.Revision | None
+) -> None:
     fake.revision = revision
-    directories.read(READER, calls_max=100)
-    assert len(fake.requested) == 60
+    directories = DirectoryCache()
+    reading = directories.read(READER)
+    for number in range(3):
+        del fake.users[f"u{24 - number}"]
+        fake.change()
+        assert directories.read(READER) is not reading
+        assert directories.read(READER, reading.id) is reading
+    assert reading.directory is not None
+    assert len(reading.directory.users) == 22
 
 
-def test_cache_keeps_fetching_missing_users_when_the_cluster_has_no_auth_revision(
-    fake: FakeAuth,
+@pytest.mark.parametrize("revision", [auth.Revision(8, True), auth.Revision(7, False), None])
+def test_finished_reading_is_not_reused_after_a_change_even_by_its_id(
+    fake: FakeAuth, revision: auth.Revision | None
 ) -> None:
-    # Before 3.5 there is no auth revision (spec/auth.md §3).
-    fake.revision = (None, 0)
     directories = DirectoryCache()
-    directories.read(READER, calls_max=20)
-    assert directories.read(READER, calls_max=20).is_complete
-    assert len(fake.requested) == 30
-    directories.read(READER, calls_max=100)
-    assert len(fake.requested) == 60
+    first = visit(directories)
+    fake.revision = revision
+    assert directories.read(READER, first.id) is not first
 
 
-def test_cache_refetches_a_partly_loaded_user_list_after_it_expires(
-    fake: FakeAuth, monkeypatch
-) -> None:
-    fake.revision = (None, 0)
+def test_each_visit_reads_again_if_the_cluster_has_no_auth_revision(fake: FakeAuth) -> None:
+    fake.revision = None  # before etcd 3.5 (spec/auth.md §3)
     directories = DirectoryCache()
-    directories.read(READER, calls_max=20)
-    monkeypatch.setattr(directory, "KEPT_SECONDS", -1.0)
-    directories.read(READER, calls_max=20)
-    assert fake.requested[20:25] == fake.roles  # from the beginning
+    assert visit(directories) is not visit(directories)
 
 
-def test_user_caches_are_per_connection_and_limited_in_number(fake: FakeAuth, monkeypatch) -> None:
-    monkeypatch.setattr(directory, "DIRECTORIES_MAX", 2)
+def test_reading_of_another_etcd_user_cannot_be_continued(fake: FakeAuth) -> None:
     directories = DirectoryCache()
-    for number in (1, 2, 3, 1):
+    reading = directories.read(READER)
+    other: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="eve", changed_at=0))
+    assert directories.read(other, reading.id) is not reading
+
+
+def test_least_recently_used_reading_is_dropped(fake: FakeAuth, monkeypatch) -> None:
+    monkeypatch.setattr(directory_cache, "READINGS_MAX", 2)
+    directories = DirectoryCache()
+    for number in (1, 2, 1, 3, 1, 2):
         cluster = SimpleNamespace(pk=number, user_name="", changed_at=0)
-        reader: Any = SimpleNamespace(cluster=cluster)
-        directories.read(reader, calls_max=100)
-    assert len(fake.requested) == 120
+        visit(directories, SimpleNamespace(cluster=cluster))
+    assert fake.lists == 4
 
 
-def test_cached_directory_equals_one_that_is_read_again(fake: FakeAuth, monkeypatch) -> None:
-    """Users change between partial reads, and every change advances a part of the revision."""
+def test_cached_directory_equals_one_that_is_read_again(fake: FakeAuth) -> None:
+    """Users change between visits, some of which leave before their reading has finished."""
     rng, directories = random.Random(1), DirectoryCache()
-    roles_of = dict.fromkeys(fake.users, ())
-
-    def get(get: Any, reader: Any, name: str) -> EtcdUser | EtcdRole:
-        return EtcdUser(name, roles_of[name]) if get is auth.user else EtcdRole(name)
-
-    monkeypatch.setattr(auth, "get_or_none", get)
-    for number in range(200):
+    for _ in range(200):
+        directories.read(READER, directories.read(READER).id)
         if rng.random() < 0.3:
-            roles_of[rng.choice(fake.users)] = (rng.choice(fake.roles),)
-            fake.revision = rng.choice([(8 + number, 0), (fake.revision[0], 1 + number)])
-        cached = directories.read(READER, calls_max=rng.randint(1, 20))
-        fresh = DirectoryCache().read(READER)
-        assert set(cached.users) <= set(fresh.users)
-        assert cached.users_total == fresh.users_total
-        assert cached == fresh or not cached.is_complete
+            fake.users[rng.choice(list(fake.users))] = (rng.choice(fake.roles),)
+            fake.change()
+        assert visit(directories).directory == visit(DirectoryCache()).directory

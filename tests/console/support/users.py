@@ -6,6 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import urlencode
 
+from bs4 import BeautifulSoup
+from django.http import HttpResponse
+from django.test import Client as Browser
 from django.urls import reverse
 
 from console.models import AuditRow
@@ -57,6 +60,20 @@ def put(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> b
 
 def get(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> bool:
     return may(member, name, password, lambda client: client.get(key))
+
+
+def after_reading(browser: Browser, response: HttpResponse) -> BeautifulSoup:
+    """The page after htmx has continued its reading of the users and roles to the end."""
+    page = BeautifulSoup(response.text, "html.parser")
+    while progress := page.select_one("[data-state=reading]"):
+        response = browser.get(str(progress["hx-get"]), headers={"HX-Request": "true"})
+        assert response.status_code == 200
+        if response.get("HX-Retarget") == "this":
+            progress.replace_with(BeautifulSoup(response.text, "html.parser"))
+        else:
+            [part] = BeautifulSoup(response.text, "html.parser").select(str(progress["hx-select"]))
+            progress.find_parents(attrs={"data-directory": True})[0].replace_with(part)
+    return page
 
 
 def access_of(page: Page, kind: str) -> dict[str, list[str]]:

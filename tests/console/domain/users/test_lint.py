@@ -109,8 +109,3 @@ def test_disabled_auth_is_reported_and_findings_are_sorted_by_severity() -> None
         (finding.level for finding in found), key=["danger", "warn", "note"].index
     )
     assert rules(Directory((), ()), is_enabled=False) == set()
-
-
-def test_incomplete_user_list_causes_no_false_warning() -> None:
-    directory = Directory((EtcdUser("u"),), (EtcdRole("r", (permission(b"/a/", b"/a0"),)),), 5)
-    assert rules(directory) == {"no-roles"}

@@ -15,6 +15,7 @@ from console.domain.users.directory import (
     READ,
     RIGHTS,
     WRITE,
+    Coverage,
     Directory,
     EtcdRole,
     EtcdUser,
@@ -201,7 +202,7 @@ def role(name: str, *grants: tuple[str, bytes, bytes]) -> EtcdRole:
 def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> None:
     item, other = role("one", ("read", b"a", b"c")), role("other", ("read", b"c", b"e"))
     decision = decide([item, other], READ, Span(b"a", b"e"))  # spec/auth.md case 6
-    assert [grant.role for grant in decision.allowing_grants] == ["one", "other"]
+    assert [piece.grant and piece.grant.role for piece in decision.pieces] == ["one", "other"]
     gap = decide([item, role("other", ("read", b"d", b"e"))], READ, Span(b"a", b"e"))
     assert not gap.is_allowed
     assert gap.is_partly_allowed
@@ -276,15 +277,15 @@ def test_access_query_returns_the_users_who_can_access_a_key_range() -> None:
         ),
     )
     users, roles = principals_with_access(directory, span_of(b"/app/x", b""))
-    assert [(item.name, item.reads.is_allowed, item.writes.is_allowed) for item in users] == [
-        ("root", True, True),
-        ("rita", True, False),
-        ("wolf", True, True),
+    assert [(item.name, item.reads, item.writes) for item in users] == [
+        ("root", Coverage.ALL, Coverage.ALL),
+        ("rita", Coverage.ALL, Coverage.NONE),
+        ("wolf", Coverage.ALL, Coverage.ALL),
     ]
     assert [item.name for item in roles] == ["reader", "writer"]
     users, _ = principals_with_access(directory, Span(b"/app/", b"/app0"))
     [wolf] = [item for item in users if item.name == "wolf"]
-    assert wolf.writes.is_partly_allowed
+    assert wolf.writes is Coverage.PART
 
 
 @pytest.mark.parametrize(

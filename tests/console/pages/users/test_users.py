@@ -7,7 +7,6 @@ import html
 import re
 
 import pytest
-from django.http import QueryDict
 from django.test import Client as Browser
 
 from console import encryption as secrets
@@ -22,6 +21,7 @@ from tests.console.support.pages import (
     counts,
     errors,
     fact,
+    links,
     numbers,
     plain,
     select,
@@ -48,13 +48,6 @@ def is_allowed(page: Page) -> bool:
     """The result of the permission tester."""
     [result] = select(page, "#answer")
     return {"allowed": True, "denied": False}[result["data-state"]]
-
-
-def role_links(page: Page, *, is_held: bool) -> set[tuple[str, str]]:
-    """The users and roles of the matrix cells that revoke or grant a role."""
-    cells = select(page, "a.cell.held" if is_held else "a.cell:not(.held)")
-    queries = [QueryDict(cell["href"].partition("?")[2]) for cell in cells]
-    return {(query["user"], query["role"]) for query in queries}
 
 
 def confirm(browser: Browser, preview: Page) -> Page:
@@ -96,23 +89,26 @@ def test_role_is_created_tested_and_used_for_a_login(
     assert not any("s3cret" in f"{row.__dict__}" for row in AuditRow.objects.all())
 
 
-def test_user_role_matrix_shows_roles_of_users_with_links(admin: Browser, auth_admin) -> None:
-    auth_admin.role("reader", (0, b"/a/", b"/a0"))
-    auth_admin.role("writer", (1, b"/a/", b"/a0"))
-    auth_admin.user("amy", "reader")
-    auth_admin.user(HOSTILE, "reader", "writer")
+def test_users_are_listed_with_links_to_all_their_roles(admin: Browser, auth_admin) -> None:
+    roles = [f"r{number:02}" for number in range(30)]
+    for role in roles:
+        auth_admin.role(role)
+    auth_admin.user("amy", *roles)
+    auth_admin.user(HOSTILE, "r29")
     response = admin.get(url("users"))
-    assert response.status_code == 200
-    text = html.unescape(response.text)
-    assert ("amy", "reader") in role_links(response, is_held=True)
-    assert ("amy", "writer") in role_links(response, is_held=False)
+    assert [texts(row, "td a") for row in select(response, "#users tbody tr")] == [["r29"], roles]
+    assert url("etcd_role", name="r29") in links(response)
     assert "<script>" not in response.text.split("<main")[1]
-    assert r"\xe2\x80\xae" in text
+    assert r"\xe2\x80\xae" in response.text
     assert "auth-off" in states(response)
-    assert not select(admin.get(url("users", q="no such")), ".matrix")
-    only = admin.get(url("users", role="writ"))
-    assert role_links(only, is_held=False) == {("amy", "writer")}
-    assert texts(only, ".matrix thead a") == ["writer"]
+    assert texts(admin.get(url("users", q="AM")), "#users th a") == ["amy"]
+    assert not select(admin.get(url("users", q="no such")), "#users")
+
+
+def test_page_of_a_user_preselects_no_role(admin: Browser, auth_admin) -> None:
+    auth_admin.user("amy")
+    page = admin.get(url("etcd_user", name="amy"))
+    assert [option["value"] for option in select(page, "#role[required] option")] == ["", "root"]
 
 
 def test_many_users_are_paginated(admin: Browser, auth_admin) -> None:
@@ -122,33 +118,7 @@ def test_many_users_are_paginated(admin: Browser, auth_admin) -> None:
     assert numbers(text_of(first, ".pager")) == [1, 50, 52]
     second = admin.get(url("users", skip="50"))
     assert numbers(text_of(second, ".pager")) == [51, 52, 52]
-    assert texts(second, ".matrix tbody th a") == ["u50", "u51"]
-
-
-def test_long_user_list_is_loaded_in_parts_and_shows_its_progress(
-    admin: Browser, auth_admin, monkeypatch
-) -> None:
-    """etcd returns one user or role per call: each page reads a limited number and the next one
-    continues."""
-    monkeypatch.setattr("console.cluster_api.directory_cache.CALLS_MAX", 5)
-    auth_admin.role("app", (0, b"/a/", b"/a0"))
-    for number in range(11):
-        auth_admin.user(f"u{number:02}", "app")
-    first = admin.get(url("roles")).text
-    assert "partly-read" in states(first)
-    assert counts(first) == {"users-read": 4, "users-total": 11, "roles-read": 1, "roles-total": 1}
-    assert 'hx-select="#part"' in first and "u03" in first and "u04" not in first
-    # A confirmation page can't list the role's users until all users have been read.
-    assert "holders-unknown" in states(admin.get(url("delete_role", name="app")))
-    last = admin.get(url("roles"), HTTP_HX_REQUEST="true", HTTP_HX_TARGET="part").text
-    assert "all-read" in states(last)
-    assert counts(last) == {"users-total": 11, "roles-total": 1}
-    findings = admin.get(url("permissions")).text
-    assert "partly-read" not in states(findings)
-    assert (fact(findings, "users-checked"), fact(findings, "roles-checked")) == ("11", "1")
-    auth_admin.user("u99", "app")  # a change invalidates the cache
-    again = admin.get(url("permissions"))
-    assert (fact(again, "users-read"), fact(again, "users-total")) == ("4", "12")
+    assert texts(second, "#users tbody th a") == ["u50", "u51"]
 
 
 def test_revoking_a_role_shows_the_lost_permissions(
@@ -166,9 +136,7 @@ def test_revoking_a_role_shows_the_lost_permissions(
     assert "/lost/" in text_of(dialog, ".points code")
     assert counts(dialog) == {"keys": 1}
     assert put(member, "amy", b"/lost/x")
-    assert admin.post(role_url, {"do": "revoke", "back": "matrix"}).headers["Location"] == url(
-        "users"
-    )
+    assert admin.post(role_url, {"do": "revoke"})["Location"] == url("etcd_user", name="amy")
     assert not put(member, "amy", b"/lost/x")
     again = admin.post(role_url, {"do": "revoke"})
     assert again.status_code == 409
@@ -509,6 +477,23 @@ def test_users_with_empty_passwords_are_found(admin, auth_admin) -> None:
     assert "root-certificate-only" not in states(response)
     row = last_row()
     assert (row.action, row.detail) == ("try empty passwords", "open: wide")
+
+
+def test_check_for_empty_passwords_continues_to_the_last_user(
+    admin, auth_admin, monkeypatch
+) -> None:
+    monkeypatch.setattr("console.pages.users.views_passwords.PASSWORDS_TRIED_MAX", 2)
+    for name, password in (("amy", ""), ("bob", "pw"), ("eve", "pw"), ("web", "")):
+        auth_admin.user(name, password=password)
+    auth_admin.enable()
+    page = admin.post(url("try_passwords"))
+    for unchecked in (3, 1):
+        assert fact(page, "unchecked") == str(unchecked)
+        [form] = select(page, "form[data-incomplete]")
+        page = admin.post(form["hx-post"], {"earlier": select(form, "[name=earlier]")[0]["value"]})
+    assert not select(page, "[data-incomplete]")
+    assert texts(page, "[data-state=empty-password] a") == ["amy", "web"]
+    assert admin.post(url("try_passwords"), {"earlier": "forged"}).status_code == 400
 
 
 def test_root_role_has_a_page_although_it_was_never_added(admin: Browser) -> None:
