@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench import console_pages
+from bench import console_access, console_pages
 from bench.__main__ import main
 from bench.throughput import LOADS
 
@@ -63,3 +63,11 @@ def test_console_benchmark_follows_links_to_pages_and_tabs(
     table = capsys.readouterr().out
     assert "/leases |" in table and "show=deleted |" in table
     assert "hours of Patroni |" in table
+
+
+@pytest.mark.system("bench")
+def test_access_benchmark_follows_the_progress_of_a_reading(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    console_access.main(["--only=etcd", "--users=210", "--roles=3", "--permissions=2"])
+    assert "| /roles | 3 |" in capsys.readouterr().out
