@@ -8,7 +8,7 @@ from typing import Any
 
 from django.conf import settings
 from django.contrib import messages
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import Http404, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect, render
@@ -32,7 +32,8 @@ from console.web.file_download import FileDownload
 from console.web.forms import Form
 from console.web.layout import page_context
 
-SNAPSHOTS_SHOWN = 50
+ATTEMPTS_SHOWN = 50
+"""The limit for failed and removed snapshots. All verified snapshots are listed."""
 # The style in which each state of a snapshot is shown.
 LEVELS = {"verified": "ok", "failed": "danger", "writing": "info", "removed": ""}
 
@@ -48,7 +49,10 @@ def _render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse
     schedule = _schedule(request)
     initial = _initial_form_values(schedule, continuous.setting)
     health = sampler.poll(request.cluster).health
-    rows = request.cluster.snapshots.all()[:SNAPSHOTS_SHOWN]
+    attempts = request.cluster.snapshots.exclude(state=Snapshot.State.VERIFIED)
+    rows = request.cluster.snapshots.filter(
+        Q(state=Snapshot.State.VERIFIED) | Q(pk__in=attempts[:ATTEMPTS_SHOWN])
+    )
     running = Job.objects.filter(
         cluster=request.cluster, kind=Job.Kind.SNAPSHOT, state=Job.State.RUNNING
     ).first()
@@ -58,6 +62,7 @@ def _render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse
     command = etcdctl.at(member.reached_at).line("snapshot save", "backup.db") if member else ""
     context = page_context("snapshots") | {
         "rows": [(row, LEVELS.get(row.state, ""), _file_exists(row), row.name) for row in rows],
+        "older_attempts": attempts[ATTEMPTS_SHOWN:].count(),
         "running": running,
         "schedule": schedule,
         "continuous": continuous,
@@ -104,7 +109,7 @@ def _other_files(
             (directory / name).stat().st_size,
             uploads.ends_at(name) if uploads.is_upload(name) else None,
         )
-        for name in names[:SNAPSHOTS_SHOWN]
+        for name in names
     ]
 
 

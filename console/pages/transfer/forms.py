@@ -24,7 +24,6 @@ from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
 
 FILE_BYTES_MAX = 80 * 1024 * 1024
-BACKUPS_SHOWN = 50
 CAUTIONS = [(caution.value, "") for caution in Caution]
 
 
@@ -93,11 +92,11 @@ class RestoreForm(Form):
         choices = []
         if cluster.backup_url or continuous_backup.directory_of(cluster).is_dir():
             choices.append(("continuous", "Continuous backup"))
-        for row in cluster.snapshots.filter(state=Snapshot.State.VERIFIED)[:BACKUPS_SHOWN]:
+        for row in cluster.snapshots.filter(state=Snapshot.State.VERIFIED):
             if archive().has(row.file):
                 taken = f"{localtime(row.taken_at):%Y-%m-%d %H:%M:%S}, {bytesize(row.size_bytes)}"
                 choices.append((f"snapshot:{row.name}", f"Snapshot of {taken}"))
-        # A link may name an uploaded or older snapshot, which isn't among the choices yet.
+        # A link may name an uploaded snapshot, which isn't among the choices yet.
         requested_source = str(self["source"].value())
         if requested_source.startswith("snapshot:") and requested_source not in dict(choices):
             choices.append((requested_source, requested_source.removeprefix("snapshot:")))

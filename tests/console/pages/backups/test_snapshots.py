@@ -42,7 +42,7 @@ from tests.backup.helpers import write_series
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.clock import YEARS, clock_ahead
 from tests.console.support.health import clear_sampler_cache
-from tests.console.support.pages import cell, errors, numbers, states
+from tests.console.support.pages import cell, errors, numbers, select, states, text_of
 from tests.support.members.observations import health_of
 
 
@@ -564,6 +564,23 @@ def test_missing_snapshot_file_is_reported_and_cannot_be_downloaded(
     (directory / row.file).unlink()
     assert "file-missing" in states(browser.get(reverse("snapshots", args=["one"])))
     assert browser.post(reverse("download_saved", args=["one", row.pk])).status_code == 404
+
+
+def test_all_verified_snapshots_are_offered_after_many_failures(cluster, olga, directory) -> None:
+    (directory / "one").mkdir(parents=True)
+    for number in range(52):
+        (directory / f"one/{number}.db").touch()
+        (directory / f"one/copied-{number}.db").touch()
+        cluster.snapshots.create(state="verified", file=f"one/{number}.db")
+    Snapshot.objects.bulk_create(Snapshot(cluster=cluster, state="failed") for _ in range(53))
+    browser = browser_of(olga)
+    page = browser.get(reverse("snapshots", args=["one"]))
+    assert cell(page.text, "State") == ["Failed"] * 50 + ["Verified"] * 52
+    assert len(select(page, "#saved [data-download]")) == 52
+    assert len(select(page, "a[href*='file=copied-']")) == 52
+    assert numbers(text_of(page, "[data-incomplete]")) == [3]
+    form = browser.get(reverse("restore_keys", args=["one"]))
+    assert len(select(form, "option[value^='snapshot:']")) == 52
 
 
 def test_pages_recommend_no_member_while_the_data_differs(cluster, olga, monkeypatch) -> None:
