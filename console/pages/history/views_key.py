@@ -47,7 +47,8 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     current, newest = request.reader.key(name)
     compacted = request.reader.compacted(one_key(name), newest)
     position = number_of(request.GET.get("at", ""))
-    until = min(position or newest, newest)
+    # A version that is older than the compaction can only be read at the compact revision.
+    until = min(max(position or newest, compacted), newest)
     start = newest - SEARCH_REVISIONS_MIN
     if wants_older_history(request):
         # Search as many revisions as all earlier requests together.

@@ -162,6 +162,21 @@ def test_key_history_has_pages_that_begin_with_the_newest_version(
     assert revisions(as_viewer.get(link["href"]).text) == written[1::-1]
 
 
+@pytest.mark.parametrize("changes", [2, 3, 4])
+def test_key_history_ends_with_the_version_kept_by_compaction(
+    as_viewer, store, prefix, monkeypatch, changes
+) -> None:
+    monkeypatch.setattr(events, "VERSIONS_MAX", 3)
+    written = [store.put(prefix, b"kept")]
+    store.compact(store.put(prefix + b"other", b""))
+    written += [store.put(prefix, b"%d" % number) for number in range(changes)]
+    page = get(as_viewer, prefix)
+    listed = revisions(page)
+    for link in select(page, "#earlier-versions"):
+        listed += revisions(as_viewer.get(link["href"]).text)
+    assert listed == written[::-1]
+
+
 def test_key_history_that_times_out_is_marked_as_incomplete(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
