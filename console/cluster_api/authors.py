@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 
 from console.cluster_api.client_pool import clients
+from console.cluster_api.errors import cluster_errors
 from console.models import Cluster
-from kvserver.admin.fan_out import fan_out
+from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.admin.health.model import Health
-from kvserver.admin.history.changes_service import AdjacentChanges, best_authors, find_revision
+from kvserver.admin.history.changes_service import AdjacentChanges, find_revision, read_authors
 from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
@@ -25,7 +26,6 @@ CALL_SECONDS = 1.0
 SEARCH_CALL_SECONDS = 6.0
 OTHER_MEMBERS_WAIT_SECONDS = 0.1
 """How long to wait for the other members after the first member has sent its authors."""
-REVISIONS_MAX = 1000
 RETRY_SECONDS = 300.0
 """How long the console stops asking who wrote a revision after all members have refused."""
 REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
@@ -39,6 +39,18 @@ class RecordedAuthor:
     at: datetime | None
     user: str
     address: str
+
+
+@dataclass(slots=True)
+class AuthorLookup:
+    """The authors that the members returned, by revision, and why others may be missing.
+
+    `is_refused` means that the members record no authors, or don't show them to this user.
+    `unanswered` has the names of the members whose records couldn't be read."""
+
+    authors: dict[int, RecordedAuthor] = field(default_factory=dict)
+    is_refused: bool = False
+    unanswered: set[str] = field(default_factory=set)
 
 
 _refused_until: dict[tuple[int, datetime, str], float] = {}
@@ -70,29 +82,69 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Adjacen
 def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
     """Return the author of each revision. The result is empty if the members don't record authors
     or don't respond quickly. That isn't an error, because pages also work without authors."""
+    endpoints = clients.of(cluster).config.endpoints
+    try:
+        return _look_up(
+            cluster, endpoints, revisions, CALL_SECONDS, OTHER_MEMBERS_WAIT_SECONDS
+        ).authors
+    except CallFailed:
+        return {}
+
+
+def all_recorded_authors(
+    cluster: Cluster, health: Health, revisions: Iterable[int]
+) -> AuthorLookup:
+    """Ask every member that responded in `health` for the authors, and wait for each. Only the
+    member that received a write knows the client's address. Raises `ClusterError` if no member
+    answers."""
+    members = [row.member for row in health.rows]
+    names = {Endpoint.parse(member.reached_at): member.label for member in members if member.status}
+    endpoints = list(names) or clients.of(cluster).config.endpoints
+    with cluster_errors():
+        lookup = _look_up(cluster, endpoints, revisions, SEARCH_CALL_SECONDS)
+    lookup.unanswered = {names.get(Endpoint.parse(url), url) for url in lookup.unanswered}
+    if names:
+        lookup.unanswered |= {member.label for member in members if not member.status}
+    return lookup
+
+
+def _look_up(
+    cluster: Cluster,
+    endpoints: Sequence[Endpoint],
+    revisions: Iterable[int],
+    seconds: float,
+    others_seconds: float | None = None,
+) -> AuthorLookup:
+    """Ask `endpoints` with the timeouts of `fan_out`. In the result, `unanswered` has endpoints
+    instead of names. Raises `CallFailed` if no member returns its records or refuses."""
     connection = cluster.pk, cluster.changed_at, cluster.user_name
     with _lock:
         if _refused_until.get(connection, 0.0) > time.monotonic():
-            return {}
+            return AuthorLookup(is_refused=True)
     client = clients.of(cluster)
-    request = changes_pb2.AuthorsRequest(revisions=sorted(revisions)[-REVISIONS_MAX:])
-    answers = fan_out(
-        client,
-        client.config.endpoints,
-        lambda stubs: stubs.changes.Authors,
-        request,
-        CALL_SECONDS,
-        OTHER_MEMBERS_WAIT_SECONDS,
-    )
-    if all(answer.failure and answer.failure.code in REFUSALS for answer in answers):
-        with _lock:
-            _refused_until[connection] = time.monotonic() + RETRY_SECONDS
-    found = best_authors(answer.response for answer in answers if answer.response)
-    return {
-        revision: RecordedAuthor(
-            datetime.fromtimestamp(author.time, UTC) if author.time else None,
-            author.user,
-            author.address.rpartition(":")[0].strip("[]"),
+    lookup = AuthorLookup()
+
+    def ask(request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
+        answers = fan_out(
+            client, endpoints, lambda stubs: stubs.changes.Authors, request, seconds, others_seconds
         )
-        for revision, author in found.items()
-    }
+        for answer in answers:
+            if answer.failure and answer.failure.code not in REFUSALS:
+                lookup.unanswered.add(str(answer.endpoint))
+        return answers
+
+    try:
+        for revision, author in read_authors(ask, revisions).items():
+            lookup.authors[revision] = RecordedAuthor(
+                datetime.fromtimestamp(author.time, UTC) if author.time else None,
+                author.user,
+                author.address.rpartition(":")[0].strip("[]"),
+            )
+    except CallFailed as error:
+        if error.code not in REFUSALS:
+            raise
+        lookup.is_refused = True
+        if not lookup.unanswered:
+            with _lock:
+                _refused_until[connection] = time.monotonic() + RETRY_SECONDS
+    return lookup

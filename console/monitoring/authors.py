@@ -11,7 +11,8 @@ There are three sources. Each overrides the sources before it:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -19,10 +20,12 @@ from django.utils.crypto import salted_hmac
 from django.utils.timezone import localdate, localtime, now
 
 from console.cluster_api import ClusterError, Reader
-from console.cluster_api.authors import recorded_authors
+from console.cluster_api.authors import RecordedAuthor, all_recorded_authors, recorded_authors
+from console.domain.history.timeline import TimelineEntry
 from console.domain.keys.txn import TxnResult
 from console.domain.records import Event, Key
 from console.models import Authorship, Cluster
+from console.monitoring.sampler import sampler
 from console.monitoring.time_lookup import sampled_revisions, time_text
 from kvserver.client.key_ranges import KeyRange, after
 from kvserver.client.txn import Delete, Put
@@ -129,23 +132,58 @@ def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int
     by_revision = {_revision(item): item for item in shown}
     if not by_revision:
         return {}
+    changes = _members_changes(cluster, by_revision, recorded_authors(cluster, by_revision))
+    with suppress(ClusterError):
+        changes |= _accounts_changes(cluster, by_revision, changes)
+    return changes
+
+
+class AuthorFilter:
+    """Selects the changes of one author, ignoring case; all changes if `author` is empty.
+
+    Afterwards, `is_refused` and `unanswered` say why changes may be missing, as in `AuthorLookup`.
+    history/_author_gaps.html shows them."""
+
+    def __init__(self, cluster: Cluster, author: str) -> None:
+        self._cluster = cluster
+        self.author = author
+        self.is_refused = False
+        self.unanswered: list[str] = []
+
+    def select(self, entries: list[TimelineEntry]) -> list[TimelineEntry]:
+        """Return the entries that the author wrote. Raises `ClusterError` if no member answers."""
+        if not self.author:
+            return entries
+        cluster = self._cluster
+        shown: dict[int, Key | Event | int] = {entry.revision: entry.sample[0] for entry in entries}
+        lookup = all_recorded_authors(cluster, sampler.poll(cluster).health, shown)
+        self.is_refused |= lookup.is_refused
+        self.unanswered = sorted({*self.unanswered, *lookup.unanswered})
+        changes = _members_changes(cluster, shown, lookup.authors)
+        changes |= _accounts_changes(cluster, shown, changes)
+        return [entry for entry in entries if changes[entry.revision].is_by(self.author)]
+
+
+def _members_changes(
+    cluster: Cluster, revisions: Iterable[int], authors: dict[int, RecordedAuthor]
+) -> dict[int, Change]:
+    """Describe each revision with the members' record in `authors`, or else with the samples."""
     sampled = sampled_revisions(cluster)
-    found = {revision: Change(*sampled.interval(revision)) for revision in by_revision}
-    for revision, known in recorded_authors(cluster, by_revision).items():
+    changes = {revision: Change(*sampled.interval(revision)) for revision in revisions}
+    for revision, known in authors.items():
         since, until = sampled.interval(revision)
         author = known.user or known.address
         address = known.address if author.startswith("cert:") else ""
-        found[revision] = Change(known.at or since, known.at or until, author, address)
-    for record in list(_verified_records(cluster, by_revision, found)):
-        found[record.revision] = Change(record.at, record.at, record.account_name)
-    return found
+        changes[revision] = Change(known.at or since, known.at or until, author, address)
+    return changes
 
 
-def _verified_records(
+def _accounts_changes(
     cluster: Cluster, shown: dict[int, Key | Event | int], times: dict[int, Change]
-) -> Iterator[Authorship]:
-    """Yield the console's records that match a change in `shown` in cluster ID, time and content.
-    Both dictionaries are indexed by revision."""
+) -> dict[int, Change]:
+    """Describe the changes in `shown` that match a record of the console in cluster ID, time and
+    content. All dictionaries are indexed by revision. Raises `ClusterError` if a read fails."""
+    changes = {}
     store_id = ""
     for record in Authorship.objects.filter(cluster=cluster, revision__in=shown).order_by("pk"):
         item = shown[record.revision]
@@ -156,12 +194,10 @@ def _verified_records(
         is_outdated = change.since is not None and record.at + skew < change.since
         if isinstance(item, int) or is_outdated or not _has_written(record, item):
             continue
-        try:
-            store_id = store_id or f"{Reader(cluster).cluster_id(item.key):x}"
-        except ClusterError:
-            return
+        store_id = store_id or f"{Reader(cluster).cluster_id(item.key):x}"
         if record.store_id == store_id:
-            yield record
+            changes[record.revision] = Change(record.at, record.at, record.account_name)
+    return changes
 
 
 def _has_written(record: Authorship, item: Key | Event) -> bool:

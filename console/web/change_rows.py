@@ -14,7 +14,7 @@ from console.domain.history.changes import Line, changed_fields, is_unchanged, l
 from console.domain.history.timeline import TimelineEntry
 from console.domain.records import Event
 from console.models import Cluster
-from console.monitoring.authors import Change, changes_of
+from console.monitoring.authors import AuthorFilter, Change, changes_of
 from console.web.change_filter import ChangeFilter
 from console.web.key_urls import page_url
 from kvserver.client.key_ranges import after
@@ -83,25 +83,19 @@ def rows_of(
     return rows
 
 
-def by_author(cluster: Cluster, entries: list[TimelineEntry], author: str) -> list[TimelineEntry]:
-    """Return the entries that `author` wrote, ignoring case, or all entries if it is empty."""
-    if not author:
-        return entries
-    changes = changes_of(cluster, (entry.sample[0] for entry in entries))
-    return [entry for entry in entries if changes[entry.revision].is_by(author)]
-
-
 def read_page(
-    reader: Reader, batches: Iterable[list[TimelineEntry]], change_filter: ChangeFilter
+    reader: Reader,
+    batches: Iterable[list[TimelineEntry]],
+    change_filter: ChangeFilter,
+    by_author: AuthorFilter,
 ) -> tuple[list[Row], int]:
-    """Return one page of the entries that match the filter's author and fields, and the revision
-    at which the next page begins. That revision is 0 if all `batches` were used."""
+    """Return one page of the entries that match `by_author` and the filter's fields, and the
+    revision at which the next page begins. That revision is 0 if all `batches` were used."""
     cluster = reader.cluster
     page: list[TimelineEntry] = []
-    for batch in batches:
+    for entries in map(by_author.select, batches):
         # The time starts after the replay, or a slow replay would be repeated for every change.
         deadline = time.monotonic() + timeline.SEARCH_SECONDS
-        entries = by_author(cluster, batch, change_filter.author)
         for entry in timeline.with_previous(reader, entries):
             if _is_full(page):
                 return rows_of(cluster, page, change_filter), entry.revision

@@ -6,7 +6,7 @@
 (() => {
   const ROWS_MAX = 300;
   const RETRY_MS = 2000;
-  const RETRY_FULL_MS = 10_000;
+  const RETRY_WAITING_MS = 10_000;
   const ANNOUNCE_MS = 10_000;
   // Close codes after which the htmx extension reconnects automatically.
   const RETRIED = [1006, 1011, 1012, 1013];
@@ -15,11 +15,12 @@
     4401: "stopped: the session has ended, sign in again",
     4403: "stopped: permission denied",
   };
-  const FULL = {
+  const WAITING = {
+    4504: "waiting: the authors can't be read from any member",
     4513: "waiting: too many watches are open on this console",
     4529: "waiting: you have too many watches open, close one",
   };
-  let isFull = false;
+  let isWaiting = false;
   let socket = null;
 
   htmx.config.wsReconnectDelay = (attempts) =>
@@ -53,7 +54,7 @@
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
-    if (!isFull) showStatus("poll", "connecting");
+    if (!isWaiting) showStatus("poll", "connecting");
     all("[data-without-script]").forEach((element) => {
       element.hidden = true;
     });
@@ -67,10 +68,10 @@
       reportFailure("");
       return;
     }
-    isFull = code in FULL;
-    if (isFull) {
-      showStatus("poll", FULL[code]);
-      setTimeout(event.detail.socketWrapper.reconnect, RETRY_FULL_MS);
+    isWaiting = code in WAITING;
+    if (isWaiting) {
+      showStatus("poll", WAITING[code]);
+      setTimeout(event.detail.socketWrapper.reconnect, RETRY_WAITING_MS);
       return;
     }
     const from = JSON.parse(counts().dataset.position).at.map(([, , revision]) => BigInt(revision));
@@ -79,7 +80,7 @@
   });
   document.addEventListener("htmx:wsAfterMessage", (event) => {
     if (!isWatchEvent(event)) return;
-    isFull = false;
+    isWaiting = false;
     reportFailure("");
     while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');

@@ -49,6 +49,11 @@ class TimelineEntry:
         return self.kinds.total()
 
     @property
+    def unkept_deletions(self) -> int:
+        """How many of the revision's deletions aren't in `deletions`."""
+        return self.kinds["delete"] - len(self.deletions)
+
+    @property
     def folder(self) -> bytes:
         """The deepest folder that contains all keys."""
         return common_folder(self.first, self.last)

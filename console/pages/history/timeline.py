@@ -15,7 +15,7 @@ from console.domain.history.timeline import TimelineEntry
 from console.domain.history.versions import window
 from console.domain.records import Event
 from console.domain.transfer.prefixes import common_folder
-from console.monitoring.authors import changes_of
+from console.monitoring.authors import AuthorFilter, changes_of
 from console.monitoring.time_lookup import revision_bounds
 from console.pages.history.older import older_search, query_pairs, replay_from
 from console.web.access import ConsoleRequest
@@ -42,13 +42,15 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     change_filter = ChangeFilter.of(request.GET)
     search = Search(request, keys, position)
     batches = search.batches(lambda event: change_filter.shows(event.key))
-    rows, next_page_revision = read_page(request.reader, batches, change_filter)
+    by_author = AuthorFilter(request.cluster, change_filter.author)
+    rows, next_page_revision = read_page(request.reader, batches, change_filter, by_author)
     if next_page_revision:
         search.unread = next_page_revision
     authors = {row.change.author for row in rows}
     return {
         **search.context(has_found=bool(rows)),
         "rows": rows,
+        "by_author": by_author,
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
     }

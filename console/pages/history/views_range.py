@@ -21,10 +21,11 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.domain.roles import Role
 from console.domain.values.diff import Diff
-from console.monitoring.authors import changes_of
+from console.monitoring.authors import AuthorFilter, changes_of
 from console.monitoring.sampler import sampler
 from console.pages.history.older import older_search, wants_older_history
 from console.pages.history.timeline import (
+    FIRST_WRITE_REVISION,
     BadFilter,
     Search,
     change_counts,
@@ -33,7 +34,7 @@ from console.pages.history.timeline import (
 )
 from console.web.access import ConsoleRequest, allow
 from console.web.change_filter import ChangeFilter
-from console.web.change_rows import by_author, rows_of
+from console.web.change_rows import rows_of
 from console.web.errors import attempt, cluster_error, plain
 from console.web.key_urls import InvalidInput, bytes_of, number_of
 from console.web.layout import page_context
@@ -65,7 +66,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
     keys = one_key(key) if key else prefix_range(prefix)
     page |= {"prefix": prefix, "only_key": key, "range": keys}
     if request.htmx.target == "last-deletions":
-        return _last_deletions(request, keys)
+        return _last_deletions(request, prefix)
     if request.GET.get("show") == "counts":
         return _counts(request, keys)
     read = _deleted_keys_context if shows == "deleted" else timeline
@@ -93,17 +94,23 @@ def _counts(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
     return render(request, "history/_counts.html", context)
 
 
-def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
-    """Render the offer to restore the keys of an empty folder. The response is empty if no keys
-    were deleted, or if the history can't be read."""
+def _last_deletions(request: ConsoleRequest, prefix: bytes) -> HttpResponse:
+    """Render the offer to restore the keys of an empty folder: its last deletions, and links to the
+    rest unless one deletion is known to be all."""
     entries: list[TimelineEntry] = []
+    has_searched_all = False
     with suppress(ClusterError):
-        for batch in Search(request, keys, 0).batches():
-            entries = [entry for entry in batch if entry.verb == "deleted"]
-            if batch:
-                break
-    deletions = rows_of(request.cluster, entries[:DELETIONS_SHOWN], only_deleted="on")
-    return render(request, "history/_deletions.html", {"deletions": deletions})
+        search = Search(request, prefix_range(prefix), 0)
+        batch = next(filter(None, search.batches()), [])
+        entries = [entry for entry in batch if entry.deletions]
+        has_searched_all = search.unread < FIRST_WRITE_REVISION
+    context = {
+        "prefix": prefix,
+        "deletions": rows_of(request.cluster, entries[:DELETIONS_SHOWN], only_deleted="on"),
+        "has_more": len(entries) > DELETIONS_SHOWN,
+        "has_searched_all": has_searched_all,
+    }
+    return render(request, "history/_emptied_folder.html", context)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,11 +139,9 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
     deleted: dict[bytes, Event] = {}
     entries: list[TimelineEntry] = []
     change_filter = ChangeFilter.of(request.GET)
-    batches = (
-        by_author(request.cluster, batch, change_filter.author)
-        for batch in search.batches(lambda event: change_filter.shows(event.key))
-    )
-    for entry in chain.from_iterable(batches):
+    by_author = AuthorFilter(request.cluster, change_filter.author)
+    batches = search.batches(lambda event: change_filter.shows(event.key))
+    for entry in chain.from_iterable(map(by_author.select, batches)):
         if len(deleted) >= DELETED_KEYS_MAX:
             search.unread = entry.revision
             break
@@ -150,15 +155,17 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
         for recreated in filter(None, current):
             del deleted[recreated.key]
     counts = Counter(event.revision for event in deleted.values())
-    bulk_deletions = [entry for entry in entries if counts[entry.revision] > 1]
-    return search.context(has_found=bool(deleted)) | {
+    # An entry keeps only its revision's first deletions. Only its banner leads to the other keys.
+    large = [entry for entry in entries if entry.unkept_deletions]
+    bulk = [entry for entry in entries if counts[entry.revision] > 1 and not entry.unkept_deletions]
+    banners = bulk[:DELETIONS_SHOWN] + large
+    return search.context(has_found=bool(deleted or large)) | {
         "gone": [DeletedKey(event) for event in deleted.values()],
-        "deletions": rows_of(
-            request.cluster, bulk_deletions[:DELETIONS_SHOWN], change_filter, only_deleted="on"
-        ),
+        "deletions": rows_of(request.cluster, banners, change_filter, only_deleted="on"),
+        "more_deletions": len(bulk[DELETIONS_SHOWN:]),
         "changes": changes_of(request.cluster, deleted.values()),
-        # The number of unlisted deletions: an entry keeps only its revision's first deletions.
-        "dropped": sum(entry.kinds["delete"] - len(entry.deletions) for entry in entries),
+        "unchecked": sum(entry.unkept_deletions for entry in large),
+        "by_author": by_author,
     }
 
 

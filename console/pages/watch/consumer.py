@@ -55,6 +55,7 @@ RANGES_OPEN_MAX_ACCOUNT = 40
 
 CLOSE_BAD_ADDRESS = 4400
 CLOSE_UNAVAILABLE = 4503
+CLOSE_NO_AUTHORS = 4504
 CLOSE_HELLO_TIMEOUT = 4508
 CLOSE_CONNECTION_CHANGED = 4512
 CLOSE_TOO_MANY = 4513
@@ -204,9 +205,16 @@ class WatchConsumer(LiveConsumer):
                 pause_seconds += SECONDS_PER_EVENT * len(batch.events)
                 position = position_after(position, batch)
                 if batch.has_rows:
+                    if scope.change_filter.author:
+                        # An event can arrive just before its author is recorded.
+                        await asyncio.sleep(TICK_SECONDS)
                     # Rendering runs in a thread, so that other sockets aren't delayed.
                     render = database_sync_to_async(self._rows_html, thread_sensitive=False)
-                    fragments.append(await render(request, scope, batch))
+                    try:
+                        fragments.append(await render(request, scope, batch))
+                    except ClusterError:  # the browser gets these events after its reconnect
+                        await self.close(CLOSE_NO_AUTHORS)
+                        return
             counts = Counts(
                 rate.update(feed.arrived),
                 feed.waiting if self._is_paused else 0,

@@ -25,9 +25,10 @@ from console.domain.history.timeline import entries_of
 from console.domain.paging import EVERYTHING
 from console.domain.transfer.prefixes import common_folder
 from console.models import Cluster
+from console.monitoring.authors import AuthorFilter
 from console.pages.watch.scope import Scope, label
 from console.web.change_filter import filter_url
-from console.web.change_rows import Row, by_author, rows_of
+from console.web.change_rows import Row, rows_of
 from console.web.key_urls import page_url, pairs_url
 from kvserver.client.key_ranges import prefix_range
 
@@ -98,13 +99,17 @@ def rows_html(
     revisions whose rows didn't fit in the message.
 
     `live_from` is the first revision written after the watch began. Events from that revision on
-    show the time at which they arrived, unless their exact time is known."""
+    show the time at which they arrived, unless their exact time is known.
+
+    Raises `ClusterError` if the filter needs the authors, and no member answers."""
     change_filter = scope.change_filter
-    entries = by_author(cluster, list(entries_of(batch.events)), change_filter.author)
+    by_author = AuthorFilter(cluster, change_filter.author)
+    entries = by_author.select(list(entries_of(batch.events)))
     entries = [entry for entry in entries if not change_filter.changes_only_hidden_fields(entry)]
     rows = rows_of(cluster, entries[::-1])
     rows = [_with_arrival(row, batch, live_from) for row in rows]
     context = row_context(cluster, scope) | {
+        "by_author": by_author,
         "partial_revision": batch.left_out.last,
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,

@@ -20,6 +20,7 @@ from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
+from console.monitoring.authors import AuthorFilter
 from console.pages.watch.context import export_url, history_url, listed_ranges, row_context
 from console.pages.watch.scope import KINDS, RANGES_MAX, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
@@ -103,7 +104,8 @@ def _events_context(
     first = max(recent, compacted + 1, newest - PAGE_REVISIONS + 1)
     reader = LimitedReader(cluster, [span_of(keys.start, keys.end) for keys in ranges])
     parts = windows(reader, EVERYTHING, first=first, last=newest, size=0, shows=scope.wants)
-    rows, _ = read_page(reader, (part.entries for part in parts), scope.change_filter)
+    by_author = AuthorFilter(cluster, scope.change_filter.author)
+    rows, _ = read_page(reader, (part.entries for part in parts), scope.change_filter, by_author)
     position = Position(
         tuple(Cursor(keys, newest + 1) for keys in ranges),
         since=rows[-1].entry.revision if rows else newest + 1,
@@ -114,6 +116,7 @@ def _events_context(
     etcdctl = etcdctl_for(cluster)
     return {
         "rows": rows,
+        "by_author": by_author,
         "position": position,
         "packed": pack(position),
         "socket_url": pairs_url(f"{reverse('home')}ws/c/{cluster.slug}/watch", socket_query),

@@ -61,19 +61,20 @@ AskMembers = Callable[[changes_pb2.AuthorsRequest], Iterable[EndpointResult]]
 
 
 def read_authors(ask: AskMembers, revisions: Iterable[int]) -> dict[int, changes_pb2.Author]:
-    """Return the known authors by revision. Raises `CallFailed` if no member returns its records;
-    from etcd, the code is UNIMPLEMENTED."""
+    """Return the known authors by revision. Raises `CallFailed` if no member returns its records
+    for a part of the revisions; from etcd, the code is UNIMPLEMENTED."""
     wanted = sorted(set(revisions))
-    results: list[EndpointResult] = []
+    authors: dict[int, changes_pb2.Author] = {}
     for start in range(0, len(wanted), REVISIONS_PER_CALL):
         part = wanted[start : start + REVISIONS_PER_CALL]
-        results += ask(changes_pb2.AuthorsRequest(revisions=part))
-    responses = [result.response for result in results if result.response is not None]
-    failures = [result.failure for result in results if result.failure is not None]
-    if responses or not failures:
-        return best_authors(responses)
-    by_code = {failure.code: failure for failure in failures}
-    raise by_code.get(Code.PERMISSION_DENIED) or by_code.get(Code.UNIMPLEMENTED) or failures[0]
+        results = list(ask(changes_pb2.AuthorsRequest(revisions=part)))
+        responses = [result.response for result in results if result.response is not None]
+        failures = [result.failure for result in results if result.failure is not None]
+        if failures and not responses:
+            codes = {failure.code: failure for failure in failures}
+            raise codes.get(Code.PERMISSION_DENIED) or codes.get(Code.UNIMPLEMENTED) or failures[0]
+        authors |= best_authors(responses)
+    return authors
 
 
 def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> AdjacentChanges:

@@ -11,7 +11,7 @@ from django.utils.timezone import now
 
 from console.audit_log import recorded
 from console.cluster_api import Writer
-from console.cluster_api.authors import RecordedAuthor
+from console.cluster_api.authors import AuthorLookup, RecordedAuthor
 from console.jobs.worker import Actor
 from console.models import Account, AuditRow, Authorship, Sample
 from console.monitoring.authors import changes_of
@@ -87,7 +87,7 @@ def test_certificate_is_shown_with_its_address_and_found_by_both(
 ) -> None:
     revision = store.put(prefix, b"v")
     recorded = {revision: RecordedAuthor(now(), "cert:apiserver", "10.0.0.7")}
-    monkeypatch.setattr("console.monitoring.authors.recorded_authors", lambda *_: recorded)
+    monkeypatch.setattr("console.cluster_api.authors._look_up", lambda *_: AuthorLookup(recorded))
     for author in ("", "cert:apiserver", "apiserver", "10.0.0.7"):
         page = as_editor.get("/c/one/history", {"prefix": prefix.decode(), "author": author})
         assert "by cert:apiserver from 10.0.0.7" in plain(page.text)

@@ -26,7 +26,7 @@ from tests.console.support.pages import (
     states,
     texts,
 )
-from tests.console.support.previews import apply, effect, follow, press
+from tests.console.support.previews import apply, ask, effect, follow, press
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.recorded_writes import replay, write_node_heartbeats
 
@@ -437,6 +437,48 @@ def test_deleted_prefix_is_restored_in_one_step(as_editor, store, prefix, page) 
     [link] = restore_links(offer)
     apply(as_editor, as_editor.get(link, follow=True))
     assert values(store, prefix, b"ab") == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("newer_deletions", [0, 6])
+def test_deleted_keys_leads_to_the_keys_that_it_has_not_checked(
+    as_editor, store, prefix, monkeypatch, newer_deletions
+) -> None:
+    monkeypatch.setattr("console.domain.history.timeline.DELETIONS_MAX", 2)
+    store.put_all({prefix + name: b"old" for name in (b"a", b"b", b"c")})
+    send(store, Delete(prefix, prefix_end(prefix)))
+    store.put_all({prefix + name: b"new" for name in (b"a", b"b")})
+    for number in range(newer_deletions):
+        folder = prefix + b"%d/" % number
+        store.put_all({folder + b"x": b"", folder + b"y": b""})
+        send(store, Delete(folder, prefix_end(folder)))
+    page = history(as_editor, prefix, show="deleted")
+    assert "unchecked" in states(page)
+    assert not {"no-deleted-keys", "searching"} & set(states(page))
+    link = select(page, "[data-state=restorable] .btn")[-1]
+    apply(as_editor, as_editor.get(link["href"], follow=True))
+    assert values(store, prefix, b"abc") == [b"new", b"new", b"old"]
+
+
+@pytest.mark.parametrize("situation", ["few", "many", "far apart", "compacted"])
+def test_emptied_folder_leads_to_restoring_all_of_its_keys(
+    as_editor, store, prefix, monkeypatch, situation
+) -> None:
+    if situation == "far apart":
+        monkeypatch.setattr(changes, "FIRST_WINDOW_REVISIONS", 1)
+    names = b"ab" if situation == "few" else b"abcdefg"
+    before = store.put_all({prefix + bytes([name]): b"v" for name in names})
+    for name in names:
+        store.delete(prefix + bytes([name]))
+    if situation == "compacted":
+        store.compact(store.revision())
+    url = f"/c/one/history?prefix={show(prefix)}"
+    offer = as_editor.get(url, headers={"HX-Target": "last-deletions"})
+    assert select(offer, "[data-incomplete]") or situation == "few"
+    form = follow(as_editor, offer.text.join(["<main>", "</main>"]), "Restore the whole folder")
+    assert select(form, "[name=prefix]")[0]["value"] == show(prefix)
+    if situation != "compacted":  # then only a backup has the keys
+        apply(as_editor, ask(as_editor, "restore_keys", prefix=prefix, revision=before))
+        assert values(store, prefix, names) == [b"v"] * len(names)
 
 
 def test_restore_previous_undoes_both_halves_of_a_move_together(as_editor, store, prefix) -> None:

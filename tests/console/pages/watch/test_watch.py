@@ -23,9 +23,10 @@ from console.models import Account, Cluster, PersonalCredentials
 from console.pages.watch import consumer, views_export
 from console.web import live
 from console.web.key_urls import pairs_url, query_url
-from kvserver.client import Client
+from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import KeyRange, prefix_range
 from kvserver.client.resumable_watch import Events
+from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account
 from tests.console.support.hostile import HOSTILE
@@ -377,6 +378,25 @@ async def test_field_filter_applies_to_the_socket(server, store, prefix) -> None
     await watch.until(lambda w: w.revisions)
     assert watch.revisions == [promoted]
     assert "Restore" not in watch.text
+    await watch.close()
+
+
+async def test_socket_closes_and_loses_nothing_if_the_authors_are_unreadable(
+    server, store, prefix, monkeypatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise CallFailed(Code.INTERNAL, "reading the author log failed", "m1", was_sent=True)
+
+    session = await viewer(server)
+    revision = await sync_to_async(store.put)(prefix, b"v")
+    with monkeypatch.context() as patch:
+        patch.setattr("console.cluster_api.authors.read_authors", fail)
+        watch = await WatchClient(session, prefix, author="127.0.0.1").open(revision)
+        assert await watch.closed_with() == consumer.CLOSE_NO_AUTHORS
+        await watch.close()
+    watch = await WatchClient(session, prefix, author="127.0.0.1").open(revision)
+    await watch.until(lambda w: w.revisions)
+    assert watch.revisions == [revision]
     await watch.close()
 
 
