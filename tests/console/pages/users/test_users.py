@@ -473,7 +473,7 @@ def test_users_with_empty_passwords_are_found(admin, auth_admin) -> None:
     auth_admin.enable()
     response = admin.post(url("try_passwords"))
     assert texts(response, "[data-state=empty-password] .mono") == ["wide"]
-    assert texts(response, "[data-state=certificate-only] a") == ["certified"]
+    assert texts(response, "#certificate-only a") == ["certified"]
     assert "root-certificate-only" not in states(response)
     row = last_row()
     assert (row.action, row.detail) == ("try empty passwords", "open: wide")
