@@ -28,11 +28,13 @@ class Line:
 
     - `difference`: a changed field or word;
     - `remark`: a note such as "Same value";
-    - `preview`: a summary of the whole value."""
+    - `preview`: a summary of the whole value;
+    - `omitted`: the number of further differences."""
 
     difference: Difference | None = None
     remark: str = ""
     preview: Summary | None = None
+    omitted: int = 0
 
 
 def lines_of(event: Event) -> list[Line]:
@@ -63,7 +65,7 @@ def _difference_lines(differences: tuple[Difference, ...]) -> list[Line]:
         new = difference.new[:KEPT_CHARACTERS_MAX]
         lines.append(Line(replace(difference, old=old, new=new)))
     if more := len(differences) - len(lines):
-        lines.append(Line(remark=f"and {more} more"))
+        lines.append(Line(omitted=more))
     return lines
 
 

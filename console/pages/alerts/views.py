@@ -43,6 +43,7 @@ def _render_list(request: ConsoleRequest) -> HttpResponse:
         silence for silence in Silence.active() if _has_role(account, silence.cluster, Role.VIEWER)
     ]
     firing = visible.firing().order_by("-severity", "-pk")
+    resolved = visible.exclude(resolved_at=None).order_by("-resolved_at")
     failing = Delivery.objects.filter(state=Delivery.State.PENDING).exclude(error="")
     context = {
         **page_context("alerts"),
@@ -54,7 +55,8 @@ def _render_list(request: ConsoleRequest) -> HttpResponse:
             )
             for alert in firing
         ],
-        "resolved": visible.exclude(resolved_at=None).order_by("-resolved_at")[:RESOLVED_SHOWN],
+        "resolved": resolved[:RESOLVED_SHOWN],
+        "older_count": resolved[RESOLVED_SHOWN:].count(),
         "silences": [
             (silence, _has_role(account, silence.cluster, Role.OPERATOR)) for silence in silences
         ],

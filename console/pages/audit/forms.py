@@ -49,13 +49,18 @@ class FilterForm(Form):
     since = _DayField(required=False)
     until = _DayField(required=False)
 
-    def load_choices(self) -> None:
-        """Offer the accounts, clusters and actions that occur in the log."""
+    def load_choices(self) -> dict[str, int]:
+        """Offer the accounts, clusters and actions that occur in the log. Return the number of
+        omitted choices for each field that has too many."""
+        unlisted = {}
         for name, column in COLUMNS.items():
             rows = AuditRow.objects.exclude(**{column: ""}).order_by(column)
-            values = rows.values_list(column, flat=True).distinct()[:CHOICES_MAX]
-            choices = [(value, value) for value in values]
+            values = rows.values_list(column, flat=True).distinct()
+            choices = [(value, value) for value in values[:CHOICES_MAX]]
             self.fields[name].widget.choices = [("", f"All {name}s"), *choices]
+            if len(choices) == CHOICES_MAX and (count := values[CHOICES_MAX:].count()):
+                unlisted[name] = count
+        return unlisted
 
     def rows(self) -> QuerySet[AuditRow]:
         """The rows that match the valid fields, newest first."""

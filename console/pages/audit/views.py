@@ -58,7 +58,7 @@ def _ndjson_line(row: AuditRow) -> str:
 @allow(Who.CONSOLE_ADMIN)
 def audit(request: HttpRequest) -> HttpResponse:
     form = FilterForm(request, request.GET)
-    form.load_choices()
+    unlisted_choices = form.load_choices()
     rows = form.rows()
     if before := number_of(request.GET.get("before", "")):
         rows = rows.filter(id__lt=before)
@@ -71,6 +71,7 @@ def audit(request: HttpRequest) -> HttpResponse:
             "rows": page[:PAGE_ROWS],
             "older": page[PAGE_ROWS - 1].id if len(page) > PAGE_ROWS else None,
             "form": form,
+            "unlisted_choices": unlisted_choices,
             "is_first": not before,
         },
     )

@@ -28,7 +28,8 @@ class Event:
     """A moment or a period that is marked on the charts. `first` and `until` are Unix times.
 
     `kind` is "danger" or "warn" for a problem, "info" for maintenance, "leader" for a leader
-    change, and "gap" for a period without samples."""
+    change, and "gap" for a period without samples. The kind "omitted" is only for the list of
+    events: it stands for the older events of a kind that has too many."""
 
     first: int
     until: int
@@ -49,7 +50,8 @@ class Event:
 def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
     """The alerts that fired at any time between two Unix times."""
     alerts = cluster.alerts.filter(fired_at__isnull=False, started_at__lte=_time(until + 1))
-    return [
+    alerts = alerts.exclude(resolved_at__lt=_time(first)).order_by("-started_at")
+    events = [
         Event(
             int(alert.started_at.timestamp()),
             int(alert.resolved_at.timestamp()) if alert.resolved_at else until,
@@ -57,8 +59,9 @@ def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
             _alert_label(alert),
             is_ongoing=alert.resolved_at is None,
         )
-        for alert in alerts.exclude(resolved_at__lt=_time(first)).order_by("-id")[:EVENTS_MAX]
+        for alert in alerts[: EVENTS_MAX + 1]
     ]
+    return _newest(events, "alerts")
 
 
 def sample_events(
@@ -78,7 +81,7 @@ def sample_events(
                 outages.append(Event(first, until, "warn", f"No response from {name}"))
     missing = set(span.slots[1:-1]) - {sample.second for sample in samples}
     gaps = [Event(*run, "gap", "Not measured") for run in runs(missing, span.slot_seconds)]
-    return outages[-EVENTS_MAX:] + gaps[-EVENTS_MAX:]
+    return _newest(outages, "outages") + _newest(gaps, "periods without samples")
 
 
 def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
@@ -86,18 +89,29 @@ def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:
     period = _time(span.first), _time(span.until)
     rows = AuditRow.objects.filter(MAINTENANCE_FILTER, cluster=cluster, at__range=period)
     changes = LeaderChange.objects.filter(cluster=cluster, second__range=(span.first, span.until))
-    events = []
-    for group in _grouped_by_defragmentation(rows[:EVENTS_MAX]):
+    actions = []
+    for group in _grouped_by_defragmentation(rows):
         first = min(group, key=lambda row: row.at)
         name = _action_label(first) if len(group) == 1 else f"Defragment {len(group)} members"
         second = int(first.at.timestamp())
-        events.append(Event(second, second, "info", name, first.account_name))
-    for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
+        actions.append(Event(second, second, "info", name, first.account_name))
+    elections = []
+    for change in changes.exclude(before="").order_by("-second")[: EVENTS_MAX + 1]:
         name = arrows_in_order(f"Leader {change.before} → {change.after}")
         if change.before == change.after:
             name = f"Leader {change.after} re-elected"
-        events.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
-    return events
+        elections.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
+    return _newest(actions, "maintenance actions") + _newest(elections, "leader changes")
+
+
+def _newest(events: list[Event], plural: str) -> list[Event]:
+    """Keep the newest EVENTS_MAX events, and replace the others with an event that says so."""
+    events = sorted(events, key=lambda event: -event.first)
+    if len(events) <= EVENTS_MAX:
+        return events
+    second = events[EVENTS_MAX].first
+    omitted = Event(second, second, "omitted", f"Earlier {plural} aren't shown")
+    return [*events[:EVENTS_MAX], omitted]
 
 
 def _grouped_by_defragmentation(rows: Iterable[AuditRow]) -> list[list[AuditRow]]:

@@ -166,6 +166,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     else:
         charts = charts_of(slot_samples, span, size, quota)
         url = page_url(cluster, "over_time", span=span_name)
+    marks = [asdict(event) for event in events if event.kind != "omitted"]
     includes_now = span.until > now
     return {
         "charts_url": url,
@@ -174,9 +175,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
         "span": span,
         "spans": [(key, label) for key, (label, _) in SPANS.items()],
         "charts": [chart for chart in charts if not chart.is_empty],
-        "timeline": json.dumps(
-            {"span": asdict(span), "events": [asdict(event) for event in events]}
-        ),
+        "timeline": json.dumps({"span": asdict(span), "events": marks}),
         "events": events,
         "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
         "has_gaps": any(event.kind == "gap" for event in events),

@@ -171,7 +171,8 @@ def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """An event and its diff. `diff` is None if it would be too long for the page."""
+    """An event and its diff. `diff` is None if the values are too large, or if DIFFS_MAX
+    events precede this one."""
 
     event: Event
     diff: Diff | None
@@ -206,6 +207,7 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         "row": next(iter(rows_of(request.cluster, entries)), None),
         "window": window(compacted, newest, (revision,)),
         "changes": _with_diffs(replayed.events) if replayed else [],
+        "diffs_max": DIFFS_MAX,
         "history": replayed,
         "is_future": revision > newest,
         "is_compacted": revision <= compacted,

@@ -81,13 +81,14 @@ def live(request: ConsoleRequest) -> HttpResponse:
 
 def live_context(request: ConsoleRequest, usage: Usage) -> dict[str, Any]:
     health = usage.health
-    jobs = list(visible_jobs(request.cluster, request.user)[:JOBS_SHOWN])
+    jobs = visible_jobs(request.cluster, request.user)
     return {
         "health": health,
         "usage": usage,
         "databases": [(row, usage.space_of(row.member)) for row in health.rows],
         "alarms": [_alarm_context(alarm) for alarm in health.alarms],
-        "jobs": [job_context(job) for job in jobs],
+        "jobs": [job_context(job) for job in jobs[:JOBS_SHOWN]],
+        "older_jobs": jobs[JOBS_SHOWN:].count(),
         "may_act": not request.cluster.is_read_only,
     }
 

@@ -13,7 +13,7 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, note
 from console.domain.maintenance.plan import Sizes
-from console.domain.maintenance.prefixes import DEPTH_MAX, largest
+from console.domain.maintenance.prefixes import DEPTH_MAX, GROUPS_MAX, largest
 from console.domain.maintenance.sizes import (
     FileSizes,
     Forecast,
@@ -89,6 +89,9 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     depth = _requested_depth(request, scan.result.get("depth", DEPTH_MAX))
     sort = request.GET.get("sort", "all")
     has_history = any(step["id"] == "history" for step in scan.steps)
+    has_unread_keys = any(
+        step["id"] == "live" and step["done"] < step["total"] for step in scan.steps
+    )
     sorts = SORTS if has_history else {name: SORTS[name] for name in ("all", "keys")}
     sort = sort if sort in sorts else "all"
     groups = usage_by_prefix(scan, depth)
@@ -121,11 +124,13 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
             (choice, _page_url(request, choice, sort))
             for choice in range(scan.result.get("depth", 1) + 1)
         ],
+        "is_shallow": scan.result.get("depth", DEPTH_MAX) < DEPTH_MAX,
+        "groups_max": GROUPS_MAX,
         "sort": sort,
         "sorts": [
             (name, label, _page_url(request, depth, name)) for name, (label, _) in sorts.items()
         ],
-        "is_part": scan.state != Job.State.DONE or read_to < newest,
+        "is_part": scan.state != Job.State.DONE or has_unread_keys or read_to < newest,
         "window": max(0, read_to - compacted),
         "leases": scan.result.get("leases"),
         "forecast": _forecast(request, files),

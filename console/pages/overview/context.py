@@ -103,6 +103,7 @@ def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
     """Return the part of the overview's context that needs no response from the members."""
     role = account.role_on(cluster)
     fired = Alert.objects.filter(cluster=cluster).exclude(fired_at=None)
+    resolved = fired.exclude(resolved_at=None).order_by("-resolved_at")
     is_operator = role is not None and role >= Role.OPERATOR
     return {
         "cluster": cluster,
@@ -111,8 +112,9 @@ def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
         "may_act": is_operator and not cluster.is_read_only,
         "incidents": [
             *fired.filter(resolved_at=None).order_by("-severity", "-pk"),
-            *fired.exclude(resolved_at=None).order_by("-resolved_at")[:INCIDENTS_SHOWN],
+            *resolved[:INCIDENTS_SHOWN],
         ],
+        "older_incidents": resolved[INCIDENTS_SHOWN:].count(),
         "firing_count": Alert.objects.visible_to(account).firing().count(),
     }
 

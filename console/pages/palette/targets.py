@@ -28,7 +28,7 @@ LEASE_DIGITS_MIN = 8
 """Minimum number of hex digits for input without the word "lease" to count as a lease ID."""
 
 VISITED_SHOWN = 8
-"""The maximum number of favourite and recent keys that the command palette lists."""
+"""The palette lists all favourites, and fills up the list to this length with recent keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def groups(
     groups."""
     words = query.lower().split()
     role = account.role_on(cluster) if cluster else None
-    visited = () if words or cluster is None else visited_targets(account, cluster)[:VISITED_SHOWN]
+    visited = () if words or cluster is None else visited_targets(account, cluster)
     all_groups = [
         Group("Go to", _revision_and_lease_targets(cluster, query.strip()) if cluster else ()),
         Group("Favorites and recent keys", visited),
@@ -115,9 +115,11 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
 
 
 def visited_targets(account: Account, cluster: Cluster) -> tuple[Target, ...]:
-    """Return the account's favourite keys, followed by its recently visited keys."""
+    """Return the account's favourite keys, followed by its most recently visited keys."""
     targets = []
-    for visit in visited_keys(account, cluster):
+    for number, visit in enumerate(visited_keys(account, cluster)):
+        if number >= VISITED_SHOWN and not visit.is_favourite:
+            break
         name = bytes_of(visit.key)
         url = list_url(cluster, name) if visit.is_prefix else key_url(cluster, name)
         icon = "star" if visit.is_favourite else "keys"

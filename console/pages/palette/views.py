@@ -125,6 +125,9 @@ def _users_and_roles(account: Account, cluster: Cluster, query: str) -> Iterator
             for name in sorted(names, key=len)[:NAMES_SHOWN]:
                 url = page_url(cluster, f"etcd_{noun}", name=show(name.encode()))
                 yield Target(show(name.encode()), url, "accounts", noun, True)
+            if len(names) > NAMES_SHOWN:
+                label = f"All {len(names)} {noun}s that contain {query}"
+                yield Target(label, page_url(cluster, f"{noun}s", q=query), "search")
 
 
 def _keys_starting_with(cluster: Cluster, prefix: bytes) -> list[Target]:

@@ -44,6 +44,8 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             f"  watch {watch.stream_id}/{watch.watch_id}: {range_text(watch.key, watch.range_end)}"
             for watch in client.watches
         ]
+        if arguments and (omitted := client.watch_count - len(client.watches)):
+            lines.append(f"  and {omitted} more")
     connection.output.show(lines, data=[json_fields(client) for client in connected])
 
 

@@ -40,7 +40,7 @@ def test_lease_list_shows_keys_and_is_sorted_by_expiry(as_viewer, store, prefix)
     assert found[0].startswith(f"{sooner:x} 1")
     assert found[0].endswith("0 none")
     assert " 4 " in found[1]
-    assert "…" in found[1]
+    assert found[1].endswith("and 1 more")
     assert store.get(prefix + b"0").lease == later
 
 

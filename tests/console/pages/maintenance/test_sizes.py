@@ -295,6 +295,18 @@ def test_size_analysis_stays_within_its_limits_and_says_when_it_reached_them(
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert numbers(job.steps[1]["detail"]) == [100, 2500]
+    page = browser_of(olga).get(reverse("sizes", args=["one"]))
+    assert "partly-scanned" in states(page)
+
+
+@pytest.mark.parametrize(("folders", "is_shallow"), [(2000, False), (2001, True)])
+def test_sizes_page_says_why_deeper_prefixes_are_missing(
+    cluster, olga, folders, is_shallow
+) -> None:
+    pages = FakeReader({b"/wide/%d/key" % number: b"x" for number in range(folders)})
+    scan(cluster, olga, dependencies([], pages))
+    page = browser_of(olga).get(reverse("sizes", args=["one"]))
+    assert ("shallow" in states(page)) == is_shallow
 
 
 def test_restarted_console_marks_a_size_analysis_as_interrupted(cluster, olga) -> None:

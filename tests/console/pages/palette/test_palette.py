@@ -226,6 +226,13 @@ def test_palette_lists_favourites_and_recent_keys_first(
     assert first.decode() not in options(as_viewer)
 
 
+def test_palette_lists_all_favourites(as_viewer) -> None:
+    names = [f"/favourite/{number}" for number in range(10)]
+    for name in names:
+        as_viewer.post(f"{reverse('favourite', args=['one'])}?key={name}&is=key")
+    assert list(options(as_viewer))[:10] == names
+
+
 def test_number_of_remembered_recent_keys_is_limited(cluster: Cluster) -> None:
     viewer = make_account("vera", cluster, Role.VIEWER)
     for number in range(RECENT_MAX + 3):
