@@ -13,7 +13,7 @@ from functools import cached_property
 
 from console.domain.keys.view_options import InvalidInput, bytes_of
 from console.domain.records import Key, ReadPart
-from console.domain.values.decoders import json_pattern, searched_texts
+from console.domain.values.decoders import json_needle, searched_texts
 from console.domain.values.masking import masked
 from kvserver.admin.values.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
@@ -82,7 +82,7 @@ class Needle:
         if not self.in_values:
             return self._excerpt(key.key)
         texts = []
-        for text in searched_texts(key.value or b"", mask, self._json_patterns):
+        for text in searched_texts(key.value or b"", mask, self._json_needles):
             if excerpt := self._excerpt(text):
                 return excerpt
             texts.append(text)
@@ -98,8 +98,8 @@ class Needle:
         return bool(self.in_values and self._span(key.value or b"")) or self.find(key) is not None
 
     @cached_property
-    def _json_patterns(self) -> list[re.Pattern[str]]:
-        return [json_pattern(_text(part)) for part in (self.data, *self.following)]
+    def _json_needles(self) -> list[bytes]:
+        return [json_needle(_text(part)) for part in (self.data, *self.following)]
 
     @cached_property
     def _unspaced(self) -> Needle | None:

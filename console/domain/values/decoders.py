@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
+import string
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -37,9 +38,9 @@ SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
-WORD = re.compile(r"[^\W_]+")
-BETWEEN_WORDS = r"(?:\\[bfnrt]|[\W_])+"
-"""Matches the punctuation and white space between two words in JSON."""
+SYNTAX = (string.punctuation + string.whitespace + "bfnrt").encode()
+"""The characters in which the JSON and the YAML of an object differ. The letters are those of
+escapes such as `\\n`."""
 INDENTATION_DIGIT = re.compile(r"(?:^|\|)\d(?=[-+]?(?:\s|$))")
 """Matches a digit that may be from YAML's header of an indented text, such as `|2-`."""
 DIFFERS_IN_YAML = re.compile(
@@ -387,11 +388,11 @@ DECODERS = (
 
 
 def searched_texts(
-    value: bytes, mask: Callable[[bytes], bytes], patterns: Sequence[re.Pattern[str]] = ()
+    value: bytes, mask: Callable[[bytes], bytes], needles: Sequence[bytes] = ()
 ) -> Iterator[bytes]:
     """Yield the texts in which a search looks for a match: the stored value, and its displayed form
     without highlighting. `mask` is applied to the value, and to the content of a gzip or
-    MessagePack value. `patterns` has the `json_pattern` of each searched text."""
+    MessagePack value. `needles` has the `json_needle` of each searched text."""
     value = mask(value)
     if is_text(value):
         yield value
@@ -403,11 +404,11 @@ def searched_texts(
     if value.startswith(MAGIC):
         with suppress(ObjectError):
             decoded = decode_object(value)
-            if _yaml_may_match(decoded, patterns):
+            if _yaml_may_match(decoded, needles):
                 yield to_yaml(decoded).encode()
     elif content := from_gzip(value) or message_pack.to_json(value):
         if not content.startswith(GZIP_MAGIC):
-            yield from searched_texts(content, mask, patterns)
+            yield from searched_texts(content, mask, needles)
         if mask(content) != content:
             return  # the stored bytes may have the secret in plain text
     elif is_message(value):
@@ -415,21 +416,26 @@ def searched_texts(
     yield value
 
 
-def json_pattern(text: str) -> re.Pattern[str]:
-    """Return a pattern that matches an object's case-folded JSON if its YAML contains `text`. Both
-    have the same words in the same order, and differ only in what is between them."""
-    words = WORD.findall(INDENTATION_DIGIT.sub(" ", text.casefold()))
-    return re.compile(BETWEEN_WORDS.join(words))
+def json_needle(text: str) -> bytes:
+    """Return bytes that are in an object's case-folded JSON, without `SYNTAX`, if its YAML contains
+    `text`. This isn't a regular expression, because one that is built from a user's text could
+    backtrack for hours."""
+    return _without_syntax(INDENTATION_DIGIT.sub(" ", text.casefold()))
 
 
-def _yaml_may_match(decoded: object, patterns: Sequence[re.Pattern[str]]) -> bool:
-    """Whether the YAML of a Kubernetes object may contain the texts of all `patterns`. This looks
+def _without_syntax(text: str) -> bytes:
+    return text.encode(errors="ignore").translate(None, SYNTAX)
+
+
+def _yaml_may_match(decoded: object, needles: Sequence[bytes]) -> bool:
+    """Whether the YAML of a Kubernetes object may contain the texts of all `needles`. This looks
     at its JSON, because writing YAML takes over ten times as long as decoding the object."""
     try:
         text = json.dumps(decoded, ensure_ascii=False, sort_keys=True).casefold()
     except RecursionError:
         return True
-    return all(pattern.search(text) for pattern in patterns) or bool(DIFFERS_IN_YAML.search(text))
+    content = _without_syntax(text)
+    return all(needle in content for needle in needles) or bool(DIFFERS_IN_YAML.search(text))
 
 
 def fitting(value: bytes) -> list[Decoder]:

@@ -83,7 +83,15 @@ def test_kubernetes_object_is_written_as_yaml_only_if_it_may_match(monkeypatch) 
     assert Needle.parse("node-017", in_values=True).matches(key)
 
 
-@given(st.text("aZß2 \n\t\0\x1b\x85\u2028-._:'\"\\|#😀", max_size=8), st.booleans(), st.data())
+def test_words_that_resemble_escapes_cause_no_backtracking() -> None:
+    """A regular expression can't tell the word `n` from the end of `\\n`, and would never end."""
+    key = config_map("needle" + "\n" * 40 + "end")
+    assert not Needle.parse("n " * 20 + "q", in_values=True).find(key)
+
+
+@given(
+    st.text("aZß2nt§\xa0 \n\t\0\x1b\x85\u2028-._:'\"\\|#😀", max_size=8), st.booleans(), st.data()
+)
 def test_every_part_of_the_displayed_yaml_is_found(
     text: str, ignores_case: bool, data: st.DataObject
 ) -> None:
