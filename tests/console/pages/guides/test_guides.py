@@ -51,3 +51,8 @@ def test_banner_about_a_problem_links_to_its_section() -> None:
     verdict = verdict_for(diagnose(Observation(members=())), {})
     html = render_to_string("overview/_live.html", {"verdict": verdict, "cluster": {"slug": "a"}})
     assert 'href="/guides/alerts#no-response"' in html
+
+
+def test_browsers_may_translate_a_guide(as_viewer) -> None:
+    page = BeautifulSoup(as_viewer.get("/guides/alerts").text, "html.parser")
+    assert page.select_one("main p").find_parent(translate=True)["translate"] == "yes"
