@@ -17,6 +17,7 @@ from django.conf import settings
 from console.cluster_api import conversion
 from console.cluster_api.certificates import certificates
 from console.cluster_api.client_pool import clients
+from console.cluster_api.commit_probe import probe_if_writes_wait
 from console.cluster_api.errors import (
     ClusterError,
     Compacted,
@@ -330,7 +331,9 @@ class Reader:
         observation = connection.observer.observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members, self._config)
         members = member_metrics.added_to(observation.members, self._config)
-        return diagnose(replace(observation, members=members, certificate_ends=ends))
+        health = diagnose(replace(observation, members=members, certificate_ends=ends))
+        probe_if_writes_wait(self.cluster.pk, connection.client, health)
+        return health
 
     def find_second_cluster(self) -> Finding | None:
         """Look for a second cluster with the CAs of this cluster of `keydeck init`."""

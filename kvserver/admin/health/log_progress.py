@@ -5,7 +5,8 @@ voter is "behind" if its commit index is lower than the leader's. It is "stuck" 
 at the same index, for STUCK_SECONDS.
 
 If all logs stop, as they do with a wrong MTU, no voter is behind, and the cluster looks idle. Only
-the members' metrics show that writes are waiting (`PendingWrites`)."""
+the members' metrics show that writes are waiting (`PendingWrites`). A write that was lost in a
+failover looks the same until the next commit, so callers should send a request through Raft."""
 
 from __future__ import annotations
 
@@ -13,20 +14,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from kvserver.admin.health.facts import Member, WaitingWrites
-from kvserver.admin.health.metrics import (
-    APPLIED,
-    COMMITTED,
-    HAS_LEADER,
-    IS_LEADER,
-    PENDING,
-    Metrics,
-)
+from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
 
 STUCK_SECONDS = 10.0
-FORGET_SECONDS = 25.0
-"""How long a follower's uncommitted writes count after they were last seen. They may never have
-reached the leader. The leader's own count until it commits, because they stay in its log."""
-PENDING_WRITE_METRICS = (HAS_LEADER, IS_LEADER, COMMITTED, APPLIED, PENDING)
+PENDING_WRITE_METRICS = (HAS_LEADER, COMMITTED, APPLIED, PENDING)
 
 
 class LogProgress:
@@ -74,7 +65,6 @@ class PendingWrites:
     """How many readings at this commit index have shown such writes."""
     since_seconds: float = 0.0
     """The monotonic time of the first of these readings."""
-    last_seconds: float = 0.0
 
     def followed_by(self, metrics: Metrics, now_seconds: float) -> PendingWrites:
         """Add a reading. Writes don't count if they wait for a leader, or for entries to be
@@ -82,14 +72,12 @@ class PendingWrites:
         commit_index = int(metrics.total(COMMITTED))
         if not metrics.total(HAS_LEADER) or metrics.total(APPLIED) < commit_index:
             return PendingWrites(commit_index)
-        is_old = now_seconds - self.last_seconds > FORGET_SECONDS
-        is_forgotten = is_old and not metrics.total(IS_LEADER)
         earlier = self
-        if commit_index != self.commit_index or not self.readings or is_forgotten:
+        if commit_index != self.commit_index or not self.readings:
             earlier = PendingWrites(commit_index, since_seconds=now_seconds)
         if not metrics.total(PENDING):
             return earlier
-        return replace(earlier, readings=earlier.readings + 1, last_seconds=now_seconds)
+        return replace(earlier, readings=earlier.readings + 1)
 
     def waiting(self, now_seconds: float) -> WaitingWrites | None:
         """Return how long the writes have waited. One reading isn't enough, because a member

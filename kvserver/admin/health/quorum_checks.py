@@ -48,7 +48,7 @@ def check_quorum(
         summary = f"Writes may wait for the repair of {repairing}, which the quorum needs."
         advice = "Start the members that are down, and keep the others running."
         return Finding("quorum-repairing", Severity.DANGER, "Waiting for a repair", summary, advice)
-    if observation.has_quorum and (waiting := _with_waiting_writes(voters)):
+    if observation.has_quorum and (waiting := with_waiting_writes(voters, STUCK_SECONDS)):
         summary = (
             f"Writes at {member_names(waiting)} have waited for {STUCK_SECONDS:.0f} s or more, "
             "and the cluster has committed nothing."
@@ -66,14 +66,15 @@ def check_quorum(
     return _check_unconfirmed_quorum(observation, voters, has_member_list)
 
 
-def _with_waiting_writes(voters: Sequence[MemberHealth]) -> list[MemberHealth]:
-    """Return the voters whose writes have waited too long, if no member has committed since."""
+def with_waiting_writes(voters: Sequence[MemberHealth], seconds_min: float) -> list[MemberHealth]:
+    """Return the voters whose writes have waited for `seconds_min` or longer, if no member has
+    committed since."""
     newest = max((row.member.status.raft_index for row in voters if row.member.status), default=0)
     return [
         row
         for row in voters
         if (writes := row.member.waiting_writes)
-        and writes.seconds >= STUCK_SECONDS
+        and writes.seconds >= seconds_min
         and writes.commit_index >= newest
         and not row.is_cut_off
     ]

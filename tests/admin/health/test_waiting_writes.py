@@ -14,14 +14,7 @@ import pytest
 
 from console.cluster_api import member_metrics
 from kvserver.admin.health import doctor_checks, quorum_checks
-from kvserver.admin.health.metrics import (
-    APPLIED,
-    COMMITTED,
-    HAS_LEADER,
-    IS_LEADER,
-    PENDING,
-    Metrics,
-)
+from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
 from kvserver.admin.health.model import Health, Severity
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2
@@ -113,11 +106,10 @@ def test_console_reports_waiting_writes_until_any_member_commits(monkeypatch) ->
     assert not console_health([metrics(1)] * 2, INDEX + 1, monkeypatch).problems
 
 
-@pytest.mark.parametrize("is_leader", [True, False])
-def test_console_forgets_writes_that_only_a_follower_had(is_leader: bool, monkeypatch) -> None:
-    idle = Metrics([*metrics(0).samples, *Metrics.parse(f"{IS_LEADER} {int(is_leader)}").samples])
-    health = console_health([metrics(1)] * 2 + [idle] * 3, INDEX, monkeypatch)
-    assert health.are_writes_waiting == is_leader
+def test_console_remembers_waiting_writes_after_their_clients_gave_up(monkeypatch) -> None:
+    assert console_health(
+        [metrics(1)] * 2 + [metrics(0)] * 5, INDEX, monkeypatch
+    ).are_writes_waiting
 
 
 async def test_doctor_needs_no_other_writer_to_find_that_nothing_is_committed(
