@@ -7,7 +7,6 @@ from contextlib import suppress
 from urllib.parse import urlencode
 
 from bs4 import BeautifulSoup
-from django.http import HttpResponse
 from django.test import Client as Browser
 from django.urls import reverse
 
@@ -62,9 +61,9 @@ def get(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> b
     return may(member, name, password, lambda client: client.get(key))
 
 
-def after_reading(browser: Browser, response: HttpResponse) -> BeautifulSoup:
-    """The page after htmx has continued its reading of the users and roles to the end."""
-    page = BeautifulSoup(response.text, "html.parser")
+def after_reading(browser: Browser, source: str) -> BeautifulSoup:
+    """Return the page with this HTML after htmx has finished its reading of the users and roles."""
+    page = BeautifulSoup(source, "html.parser")
     while progress := page.select_one("[data-state=reading]"):
         response = browser.get(str(progress["hx-get"]), headers={"HX-Request": "true"})
         assert response.status_code == 200

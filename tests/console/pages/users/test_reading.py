@@ -45,7 +45,7 @@ def test_page_shows_the_progress_and_then_the_whole_answer(
     first = admin.get(url(page, **query))
     assert counts(select(first, "[data-state=reading]")[0]) == {"fetched": 0, "total": 8}
     assert "no user" not in text_of(first, "[data-directory]").lower()
-    last = after_reading(admin, first)
+    last = after_reading(admin, first.text)
     assert answer in text_of(last, "[data-directory]")
     assert select(last, "[data-directory] [data-fact=read-at]")
     assert "reading" not in states(admin.get(url(page, **query)))
@@ -60,7 +60,7 @@ def test_reading_finishes_during_changes_and_the_next_visit_shows_them(
         [progress] = select(page, "[data-state=reading]")
         page = admin.get(progress["hx-get"], headers={"HX-Request": "true"})
     assert texts(page, "#holders a") == ["zoe"]
-    again = after_reading(admin, admin.get(url("etcd_role", name="vault")))
+    again = after_reading(admin, admin.get(url("etcd_role", name="vault")).text)
     assert texts(again, "#holders a") == ["new0", "new1", "new2", "zoe"]
 
 
