@@ -16,6 +16,20 @@ class Advice(NamedTuple):
     next_step: str
     guide: str = ""
     """The guide to link to, as `page` or `page#section`."""
+    commands: tuple[str, ...] = ()
+    """The top-level commands that get this advice; empty for all."""
+
+
+DENIED = "(etcdserver|auth): permission denied"  # etcd 3.4 sends both
+AUTHORS_DENIED = "etcdserver: permission denied: the authors and times of changes can't be read"
+AUTHORS_HINT = (
+    "Authors and times need the role root. To see a key's versions without them: kvctl history KEY"
+)
+ROOT_COMMANDS = (
+    "alarm", "auth", "backup", "clients", "compaction", "defrag", "downgrade", "endpoint", "member",
+    "move-leader", "role", "snapshot", "top", "user",
+)  # fmt: skip
+"""The commands that are denied only for lack of the role root."""
 
 
 ADVICE = (
@@ -61,8 +75,13 @@ ADVICE = (
     Advice("not supported for learner", "Use the address of a voter: kvctl member list"),
     Advice("user name is empty", "Sign in with --user NAME", "users#enable-authentication"),
     Advice("invalid user ID or password", "Check --user and --password, or ETCDCTL_USER"),
+    Advice(AUTHORS_DENIED, AUTHORS_HINT),
+    Advice(DENIED, AUTHORS_HINT, commands=("blame", "log")),
     Advice(
-        "etcdserver: permission denied",
+        DENIED, "This command needs the role root. Ask an administrator", commands=ROOT_COMMANDS
+    ),
+    Advice(
+        f"{DENIED}|permission denied: the user",
         "To see what the user's roles allow: kvctl user get NAME --detail",
         "users#give-a-team-a-prefix",
     ),
@@ -106,10 +125,12 @@ ADVICE = (
 """The hints for known errors. An error gets the first hint whose pattern matches its message."""
 
 
-def advice_for(message: str) -> list[str]:
-    """Return the lines to print after an error message; none if there is nothing to add."""
+def advice_for(message: str, command: str = "") -> list[str]:
+    """Return the lines to print after an error message of the top-level `command`, such as "get";
+    none if there is nothing to add."""
     for advice in ADVICE:
-        if re.search(advice.pattern, message):
+        is_for_command = not advice.commands or command in advice.commands
+        if is_for_command and re.search(advice.pattern, message):
             lines = [f"Hint: {advice.next_step}"]
             if advice.guide:
                 lines.append(f"Guide: {guides.command(advice.guide)}")

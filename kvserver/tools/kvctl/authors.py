@@ -25,6 +25,7 @@ from kvserver.platform.clock import utc
 from kvserver.platform.times import BadTime, format_time, parse_time
 from kvserver.proto import changes_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.kvctl.advice import AUTHORS_DENIED
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
 NOT_RECORDED = (
@@ -64,6 +65,8 @@ def _author_requests(members: Connection) -> Iterator[AskMembers]:
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             raise CommandFailed(NOT_RECORDED) from None
+        if error.code is Code.PERMISSION_DENIED:
+            raise CommandFailed(AUTHORS_DENIED) from None
         raise
 
 

@@ -162,6 +162,8 @@ class CtlSettings(Settings):
     debug: bool
     cluster: bool = False
     """The `--cluster` flag: whether `kvctl endpoint` and `defrag` address all members."""
+    command: str = ""
+    """The top-level command that is running, such as "member"."""
 
 
 class CtlCommand(Command):
@@ -172,6 +174,7 @@ class CtlCommand(Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         assert self.callback is not None
+        ctx.obj.command = ctx.find_root().invoked_subcommand
         with call_errors():
             return ctx.invoke(self.callback, ctx.obj, **ctx.params)
 
@@ -284,7 +287,8 @@ def failure_cause(failure: CallFailed) -> str:
 
 def print_advice(message: str) -> None:
     """Print the hints for the error `message` to standard error, if there are any."""
-    for line in advice_for(message):
+    context = click.get_current_context(silent=True)  # None in other threads
+    for line in advice_for(message, context.obj.command if context else ""):
         print(line, file=sys.stderr)
 
 

@@ -138,7 +138,8 @@ kvctl.commands = LazyCommands(item for section in SECTIONS.values() for item in 
 
 
 def run_kvctl(arguments: Sequence[str]) -> int:
-    return run(kvctl, "kvctl", arguments, CtlSettings(), advice_for)
+    settings = CtlSettings()
+    return run(kvctl, "kvctl", arguments, settings, lambda text: advice_for(text, settings.command))
 
 
 def main() -> NoReturn:
