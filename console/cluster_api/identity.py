@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from cryptography import x509
-from cryptography.x509.oid import NameOID
-
+from console.domain.byte_text import show
 from console.models import Cluster
+from kvserver.admin.permissions import common_name
 
 
 def connection_user(cluster: Cluster) -> str:
@@ -15,17 +14,10 @@ def connection_user(cluster: Cluster) -> str:
     - Otherwise, it is the stored user or, without one, the client certificate's common name."""
     if cluster.asks_sign_in:
         return cluster.user_name
-    return cluster.etcd_user or certificate_name(cluster)
+    return cluster.etcd_user or common_name(cluster.tls_certificate.encode())
 
 
-def certificate_name(cluster: Cluster) -> str:
-    """The common name in the connection's client certificate. A server with --client-cert-auth uses
-    it as the user name (spec/auth.md §6)."""
-    if not cluster.tls_certificate:
-        return ""
-    try:
-        subject = x509.load_pem_x509_certificate(cluster.tls_certificate.encode()).subject
-    except ValueError:
-        return ""
-    names = subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return str(names[-1].value) if names else ""
+def describe_user(cluster: Cluster) -> str:
+    """Name the connection's etcd user at the start of a sentence."""
+    name = show(connection_user(cluster).encode())
+    return f"The etcd user {name}" if name else "A connection without an etcd user"

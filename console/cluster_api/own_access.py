@@ -9,11 +9,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from console.cluster_api import ClusterError, Denied, Reader, auth
-from console.cluster_api.identity import connection_user
-from console.domain.byte_text import show
-from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, decide
-from console.domain.users.spans import Span, request_range
-from kvserver.client.key_ranges import KeyRange
+from console.cluster_api.identity import connection_user, describe_user
+from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, readable
+from console.domain.users.spans import Span, request_range, union
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,21 +70,49 @@ def recent_access(reader: Reader) -> OwnAccess:
     return access
 
 
-def write_limits(reader: Reader, span: Span, *, whole: bool = True) -> dict[str, Any]:
-    """Return the template context that disables editing if the connection's etcd user may not write
-    the key range `span`. With `whole=False`, permission for a part of it is enough."""
+ALL_KEYS = (Span(FROM_NUL, None),)
+
+
+@dataclass(frozen=True, slots=True)
+class Writable:
+    """The keys that an etcd user may write (`spans`), and those that it may read."""
+
+    spans: tuple[Span, ...] = ALL_KEYS
+    readable: tuple[Span, ...] = ALL_KEYS
+
+    def __contains__(self, key: bytes) -> bool:
+        return any(key in span for span in self.spans)
+
+    def overlaps(self, keys: Span) -> bool:
+        return any(span.overlaps(keys) for span in self.spans)
+
+    def allows_preview(self, keys: Span) -> bool:
+        """Whether the user can delete, move or restore a range. The preview reads all its keys, and
+        the user can deselect those that are read-only."""
+        return self.overlaps(keys) and any(span.covers(keys) for span in self.readable)
+
+
+def writable_keys(reader: Reader) -> Writable:
+    """Return the keys that the connection's etcd user may write; all keys if that is unknown."""
     if not connection_user(reader.cluster):
-        return {}
+        return Writable()
     try:
         access = recent_access(reader)
     except ClusterError:
-        return {}
+        return Writable()
     if access.has_full_access or access.user is None:
+        return Writable()
+    permissions = (permission for role in access.roles for permission in role.permissions)
+    spans = union(permission.span for permission in permissions if WRITE in permission.rights)
+    return Writable(spans, readable(access.roles))
+
+
+def write_limits(reader: Reader, span: Span) -> dict[str, Any]:
+    """Return the template context that disables editing if the connection's etcd user may write no
+    key of the range `span`."""
+    if writable_keys(reader).overlaps(span):
         return {}
-    decision = decide(access.roles, WRITE, span)
-    if decision.is_allowed or (decision.is_partly_allowed and not whole):
-        return {}
-    why = f"The etcd user {show(access.name.encode())} doesn't have permission to write here"
+    why = f"{describe_user(reader.cluster)} doesn't have permission to write here"
     return {"may_edit": False, "why_not_edit": why}
 
 

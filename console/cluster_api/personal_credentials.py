@@ -4,8 +4,9 @@ The credentials are encrypted, and come from one of two sources:
 
 - The person entered them. They are kept until the web session ends.
 - The console generated them for a new account. They are kept in the account's grant (the row that
-  gives it access to the cluster). If the etcd user's password is changed later, the grant doesn't
-  get the new password: by then, that user name may belong to another person."""
+  gives it access to the cluster). If the etcd user's password is changed later, the grant gets
+  the new password only if the account signs in with it: that user name may belong to another
+  person by then."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ from typing import Any
 from django.contrib.auth import SESSION_KEY
 
 from console.encryption import SecretLost, decrypt, encrypt
-from console.models import Cluster, PersonalCredentials
+from console.models import Account, Cluster, PersonalCredentials
 
 
 def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -> None:
@@ -76,15 +77,30 @@ def forget(session: Any, cluster: Cluster) -> None:
     _store(session, cluster, "")
 
 
+def update_saved(cluster: Cluster, account: Account, credentials: PersonalCredentials) -> None:
+    """Update an account's saved credentials after it has signed in with `credentials`. They are
+    renewed if they are for the same etcd user, and removed otherwise."""
+    for grant in cluster.grants.filter(account=account).exclude(sign_in_encrypted=""):
+        is_same_user = _saved_user(grant.sign_in_encrypted) == credentials.user
+        # Match the old value, so that credentials that were just removed aren't saved again.
+        unchanged = cluster.grants.filter(pk=grant.pk, sign_in_encrypted=grant.sign_in_encrypted)
+        unchanged.update(sign_in_encrypted=sealed(cluster, credentials) if is_same_user else "")
+
+
 def detach(cluster: Cluster, user: str) -> None:
     """Remove the password of an etcd user from the account that it was generated for.
 
     All grants are searched, because a renamed account no longer has the etcd user's name."""
     for grant in cluster.grants.exclude(sign_in_encrypted=""):
-        with suppress(SecretLost):
-            attached_user, *_ = json.loads(decrypt(grant.sign_in_encrypted))
-            if attached_user == user:
-                cluster.grants.filter(pk=grant.pk).update(sign_in_encrypted="")
+        if _saved_user(grant.sign_in_encrypted) == user:
+            cluster.grants.filter(pk=grant.pk).update(sign_in_encrypted="")
+
+
+def _saved_user(encrypted: str) -> str | None:
+    """The user name in `sealed` credentials, or None if they can't be decrypted."""
+    with suppress(SecretLost):
+        return str(json.loads(decrypt(encrypted))[0])
+    return None
 
 
 def with_stored_user(cluster: Cluster) -> Cluster:

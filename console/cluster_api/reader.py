@@ -43,6 +43,7 @@ from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.admin.history.replay import compact_revision
 from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
+from kvserver.admin.permissions import first_unwritable
 from kvserver.client import Client, ClientConfig
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.proto import rpc_pb2
@@ -324,6 +325,11 @@ class Reader:
         if not parts[0].is_everything:
             self.take_read_slot(parts[0].start)  # all values in the parts are read
         return self._read(lambda client: find_locks(client, parts, READ_SECONDS))
+
+    def first_unwritable(self, keys: Iterable[bytes]) -> bytes | None:
+        """Return the first of `keys` that the etcd user may not write now. None if there is no such
+        key, or if that is unknown."""
+        return first_unwritable(self._client.with_options(timeout_seconds=READ_SECONDS), keys)
 
     def health(self) -> Health:
         """Poll all members and return a diagnosis of the cluster's health."""

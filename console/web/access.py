@@ -8,6 +8,7 @@ For the pages of a cluster, `@allow` adds these attributes to the request:
 - `cluster`: the stored connection to the cluster.
 - `role`: the console account's role on that cluster.
 - `reader`: makes the calls that read from the cluster.
+- `writable`: the keys that the etcd user may write. They are looked up on first use.
 - `writer`: makes the calls that change the cluster. It is set only if the rule has `writes=True`,
   the method isn't GET or HEAD, and the connection isn't read-only.
 
@@ -30,12 +31,14 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
 from django.urls import reverse
+from django.utils.functional import SimpleLazyObject
 from django_htmx.middleware import HtmxDetails
 
 from console.audit_log import note_refusal, reveal
 from console.cluster_api import Reader, Writer, clients
 from console.cluster_api.directory_cache import Reading
 from console.cluster_api.limited_reader import within_own_ranges
+from console.cluster_api.own_access import Writable, writable_keys
 from console.cluster_api.personal_credentials import recall
 from console.cluster_api.read_slots import read_slot
 from console.domain.roles import Role
@@ -84,6 +87,7 @@ class ConsoleRequest(HttpRequest):
     cluster: Cluster
     role: Role
     reader: Reader
+    writable: Writable
     user: Account
     htmx: HtmxDetails
     reading: Reading
@@ -209,6 +213,7 @@ def enter_cluster(
     request.cluster = cluster  # type: ignore[attr-defined]
     request.role = role  # type: ignore[attr-defined]
     request.reader = Reader(cluster)  # type: ignore[attr-defined]
+    request.writable = SimpleLazyObject(lambda: writable_keys(Reader(cluster)))  # type: ignore[attr-defined]
     clients.store_id(cluster)
     if request.session.get("cluster") != slug:
         request.session["cluster"] = slug

@@ -26,6 +26,7 @@ from console.cluster_api import (
     TooLarge,
     Unreachable,
 )
+from console.cluster_api.identity import describe_user
 from console.domain.transfer.differences import BadPlan
 from console.encryption import SecretLost
 from console.jobs.transfer.plan import Expired
@@ -122,6 +123,8 @@ def _texts_and_status(request: HttpRequest, error: ClusterError) -> tuple[dict[s
         headline = "This revision doesn't exist yet"
         status = 404
         explanation = "Enter an earlier revision."
+    elif isinstance(error, Denied) and (cluster := getattr(request, "cluster", None)):
+        explanation = f"{describe_user(cluster)} doesn't have permission."
     outcome = "unknown" if isinstance(error, OutcomeUnknown) else _outcome(request)
     if outcome == "applied":
         headline = "Saved, but the result can't be shown"
@@ -165,7 +168,8 @@ def cluster_error(
             # Only a GET gets a retry link, so that no write is repeated.
             "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
             "is_revision_absent": isinstance(error, Compacted) or status == 404,
-            "is_denied": isinstance(error, Denied | SignInRejected),
+            "is_denied": isinstance(error, Denied),
+            "is_rejected": isinstance(error, SignInRejected),
             "is_other_cluster": isinstance(error, OtherCluster),
             "is_without_quorum": type(error) in (NoLeader, Unreachable),
             "stale_url": _stale_url(request) if isinstance(error, NoLeader) else "",
@@ -194,7 +198,8 @@ def form_again(
     context = context | {
         "failure": error,
         **texts,
-        "is_denied": isinstance(error, Denied | SignInRejected),
+        "is_denied": isinstance(error, Denied),
+        "is_rejected": isinstance(error, SignInRejected),
     }
     return render(request, template, context, status=status)
 

@@ -272,6 +272,12 @@ class Plan:
         as few keys as possible."""
         return self._rows("is_selected ORDER BY kind = 'delete', number")
 
+    def selected_keys(self) -> Iterator[bytes]:
+        """Yield the keys that the selected rows write or delete, without reading their values."""
+        query = "SELECT key, origin FROM rows WHERE is_selected ORDER BY number"
+        for keys in self._database.execute(query).fetchall():
+            yield from filter(None, keys)
+
     def unwritten(self) -> Iterator[Row]:
         return self._rows("is_selected AND NOT is_written")
 

@@ -17,7 +17,8 @@ from itertools import chain
 from typing import Any, ClassVar
 
 from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, OutcomeUnknown, TooLarge, Unreachable, Writer
+from console.cluster_api import ClusterError, Denied, OutcomeUnknown, TooLarge, Unreachable, Writer
+from console.cluster_api.identity import describe_user
 from console.domain.byte_text import show
 from console.domain.keys.txn import TxnResult, none_newer
 from console.domain.roles import Role
@@ -38,6 +39,7 @@ RANGE_KEYS_MAX = 10_000
 COMMAND_KEYS_MAX = 8
 """The most keys that the audit log lists in the etcdctl command of a batch."""
 FULL = "The cluster has reached its quota and accepts no new data."
+DENIED = "doesn't have permission for these keys."
 TOO_LARGE = (
     "The cluster doesn't allow a transaction of this size. "
     "Resume to write the keys in several smaller transactions."
@@ -115,6 +117,8 @@ class _PlanJob(Worker):
         except ClusterError as error:
             if error.is_database_full:
                 raise Stopped(FULL) from None
+            if isinstance(error, Denied):
+                raise Stopped(f"{describe_user(self.job.cluster)} {DENIED}") from None
             raise Stopped(f"The request failed: {error.message}.") from None
         self.finish(self.step)
         return ""
@@ -206,7 +210,7 @@ class WriteJob(_PlanJob):
         )
         try:
             return self._send(rows, txn, etcdctl_for(self.job.cluster).txn(txn)).succeeded
-        except TooLarge:
+        except (TooLarge, Denied):  # the user may lack permission between the keys
             return False
 
     def _write(self, rows: list[Row]) -> set[int]:

@@ -12,7 +12,7 @@ from django.shortcuts import redirect, render
 from console.audit_log import Outcome, note
 from console.cluster_api import ClusterError, Unreachable, auth
 from console.cluster_api.client_pool import clients
-from console.cluster_api.personal_credentials import forget, remember
+from console.cluster_api.personal_credentials import forget, remember, update_saved
 from console.domain.roles import Role
 from console.models import PersonalCredentials
 from console.pages.clusters.forms import EtcdSignInForm
@@ -53,8 +53,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         return _render_form(form, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)
-    # The new credentials replace any that were saved for this account.
-    cluster.grants.filter(account=request.user).update(sign_in_encrypted="")
+    update_saved(cluster, request.user, credentials)
     note(request, "sign in to etcd", name, cluster=cluster)
     return redirect(next_url) if next_url else redirect("keys", cluster.slug)
 

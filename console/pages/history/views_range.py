@@ -106,6 +106,7 @@ def _last_deletions(request: ConsoleRequest, prefix: bytes) -> HttpResponse:
         has_searched_all = search.unread < FIRST_WRITE_REVISION
     context = {
         "prefix": prefix,
+        "range": prefix_range(prefix),
         "deletions": rows_of(request.cluster, entries[:DELETIONS_SHOWN], only_deleted="on"),
         "has_more": len(entries) > DELETIONS_SHOWN,
         "has_searched_all": has_searched_all,

@@ -115,7 +115,7 @@ def _prefix_context(
     }
     if request.role >= Role.EDITOR and not cluster.is_read_only:
         span = span_of(page.range.start, page.range.end)
-        context |= write_limits(request.reader, span, whole=False)
+        context |= write_limits(request.reader, span)
     if prefix and request.role >= Role.OPERATOR:
         context["access_url"] = page_url(cluster, "permissions", shape="prefix", key=show(prefix))
     return context
@@ -157,6 +157,7 @@ def _listing_context(
     return {
         "previous_url": None if page.is_first else back_url,
         "listing": listing,
+        "has_writable_key": any(key.key in request.writable for key in listing.keys),
         "changes": changes_of(cluster, listing.keys),
         "folder": base_of(prefix, view_options.separator or SEPARATOR),
         "first_number": page.seen + 1,

@@ -81,6 +81,7 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
         page["typed_prefix"] = _typed_prefix(request, wanted)
     page |= _pagination_context(request, step, skip) | {
         "step": step,
+        "has_writable_key": any(match.key.key in request.writable for match in step.matches),
         "next_step_url": next_step_url(request, step),
         "changes": changes_of(request.cluster, [match.key for match in step.matches]),
         "command": etcdctl_for(request.cluster).list(

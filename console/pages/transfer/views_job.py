@@ -22,7 +22,7 @@ from console.domain.byte_text import parse
 from console.domain.roles import Role
 from console.domain.transfer.differences import effect
 from console.jobs.transfer.plan import Expired, PlanFacts, directory, open_plan
-from console.jobs.transfer.write_job import FULL, TOO_LARGE
+from console.jobs.transfer.write_job import DENIED, FULL, TOO_LARGE
 from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
@@ -78,6 +78,7 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "has_preview": is_compare and is_own and job.state == Job.State.DONE,
         "is_unconfirmed": is_unconfirmed,
         "was_full": job.detail == FULL,
+        "was_denied": job.detail.endswith(DENIED),
         "effect": effect(step.get("written", {}), is_past=True),
         "left": 0 if is_compare else step["total"] - step["done"],
         "has_plan": has_plan,

@@ -174,6 +174,8 @@ def _apply(request: WriteRequest, plan: Plan) -> HttpResponse:
     plan.tick(selection["listed"], selection["ticked"])
     if not _count_selected(plan):
         return _render(request, plan, 422, problem="Select at least one key.")
+    if not plan.is_applied and (key := request.reader.first_unwritable(plan.selected_keys())):
+        return _render(request, plan, 403, unwritable=key)
     if not is_confirmed(request):
         return _render(request, plan, 422, confirm_error=WRONG_NAME)
     job = _create_write_job(request, plan, selection)
@@ -280,7 +282,9 @@ def _caution_context(plan: Plan, caution: Caution) -> dict[str, Any] | None:
     }
 
 
-def _render(request: ConsoleRequest, plan: Plan, status: int = 200, **errors: str) -> HttpResponse:
+def _render(
+    request: ConsoleRequest, plan: Plan, status: int = 200, **errors: object
+) -> HttpResponse:
     row_filter, page_number = _filter_and_page(request)
     page = Paginator(range(_count_rows(plan, row_filter)), PAGE_ROWS).get_page(page_number)
     rows = plan.listed(row_filter, (page.number - 1) * PAGE_ROWS, PAGE_ROWS)

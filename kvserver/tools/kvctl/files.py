@@ -46,6 +46,7 @@ from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
     all_keys,
+    require_writable,
     restoring_changes,
     write_if_unmodified,
 )
@@ -226,6 +227,7 @@ def import_keys(
     if name != "-" or dry_run:
         write_lines(("~ " if change.base else "+ ") + one_line(change.key) for change in changes)
     print(f"{new_count} new, {len(changes) - new_count} changed")
+    require_writable(connection, changes)
     if dry_run or not changes:
         return
     if not yes and not click.confirm("Store these keys?", default=True):

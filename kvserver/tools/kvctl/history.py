@@ -48,6 +48,7 @@ from kvserver.tools.kvctl.past_changes import ALL_OPTION, PastChanges
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
     all_keys,
+    require_writable,
     restoring_changes,
     write_if_unmodified,
 )
@@ -294,6 +295,7 @@ def undelete(
     _require_room(connection, changes, export_advice)
     for change in changes:
         print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")
+    require_writable(connection, changes)
     if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
         return
     restored = write_if_unmodified(connection, changes, export_advice)

@@ -8,6 +8,7 @@ from functools import cache
 import click
 
 from kvserver.admin.batches import Change, Leased, batched, txn_of
+from kvserver.admin.permissions import first_unwritable, user_of
 from kvserver.client import CallFailed
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import CommandFailed
@@ -65,6 +66,16 @@ def restoring_changes(
             "--leased attach or permanent."
         )
     return changes
+
+
+def require_writable(connection: Connection, changes: Sequence[Change]) -> None:
+    """Raise `CommandFailed` if the user is known to lack permission for one of the changes."""
+    client = connection.client
+    if key := first_unwritable(client, (change.key for change in changes)):
+        raise CommandFailed(
+            f"permission denied: the user {one_line(user_of(client.config))} may not write "
+            f"{one_line(key)}. Nothing was changed"
+        )
 
 
 def write_if_unmodified(connection: Connection, changes: Sequence[Change], advice: str = "") -> int:

@@ -1,20 +1,25 @@
-"""A user who may read only some keys gets root's answer, cut down to these keys."""
+"""A user with limited permissions: its part of root's answer, its buttons and its refusals."""
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Iterator
 
 import pytest
 from django.test import Client as Browser
+from django.urls import reverse
 
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.encryption import encrypt
-from console.models import Cluster
+from console.jobs import runner
+from console.models import Cluster, Job
 from console.pages.watch.scope import RANGES_MAX
+from kvserver.admin.batches import OPS_MAX
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import select, states, text_of, texts
+from tests.console.support.previews import apply, ask, effect, press, upload
 from tests.console.support.store import Store
 from tests.console.support.users import as_user, url
 
@@ -47,8 +52,9 @@ def root(auth_admin, member) -> Iterator[Store]:
 
 
 @pytest.fixture
-def team(auth_admin, cluster: Cluster) -> Member:
+def team(auth_admin, cluster: Cluster, monkeypatch) -> Member:
     """A function that returns the session of an editor whose etcd user has these permissions."""
+    monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
 
     def with_permissions(*permissions: tuple[int, bytes, bytes]) -> Browser:
         auth_admin.client.delete(b"", prefix=True)
@@ -134,3 +140,123 @@ def test_watch_of_a_parent_folder_names_the_ranges_that_it_omits(team: Member, r
     assert texts(page, "[data-incomplete] a") == [key.decode() for key in keys[-2:]]
     last = bea.get(select(page, "[data-incomplete] a")[-1]["href"])
     assert len(select(last, ".events > li")) == 1 and not select(last, "[data-incomplete]")
+
+
+DEVELOPER = ((READ, b"/s/", b"/s0"), (READ_WRITE, b"/s/dev/", b"/s/dev0"))
+
+
+def test_refusal_names_the_user_and_the_next_step(team: Member, cluster: Cluster) -> None:
+    bea = team(*DEVELOPER)
+    Cluster.objects.update(asks_sign_in=True)
+    bea.post(url("etcd_sign_in"), {"user": "bea", "password": "pw"})
+    folders = ("keys", "watch", "history", "locks", "delete_keys")
+    for page in (
+        *(bea.get(url(name, prefix="/other/")) for name in folders),
+        bea.get(url("key", key="/other")),
+        bea.post(url("new_key"), {"key": "/s/new", "value": "v"}),
+        bea.get(url("users")),
+    ):
+        address = page.wsgi_request.path
+        assert page.status_code == 403, address
+        text = text_of(page, "main")
+        assert "bea" in text and "ask an administrator" in text, address
+        assert select(page, "[data-fact=next-step] a")[0]["href"] == url("own_access"), address
+        assert not select(page, f"main a[href^='{url('etcd_sign_in')}']"), address
+
+
+def test_rejected_credentials_lead_to_signing_in_again(team: Member, root: Store) -> None:
+    bea = team(*DEVELOPER)
+    Cluster.objects.update(asks_sign_in=True)
+    bea.post(url("etcd_sign_in"), {"user": "bea", "password": "pw"})
+    root.client.delete_user("bea")
+    assert select(bea.get(url("key", key="/s/a")), f"main a[href='{url('etcd_sign_in')}']")
+
+
+def test_delete_and_restore_are_offered_only_for_writable_keys(team: Member, root: Store) -> None:
+    bea = team(*DEVELOPER)
+
+    def offers(address: str, **headers: str) -> bool:
+        page = bea.get(address, headers=headers)
+        assert page.status_code == 200, address
+        actions = texts(page, "a, button:not([disabled])")
+        return any(text.startswith(("Delete ", "Delete…", "Restore", "Revoke")) for text in actions)
+
+    for folder, is_writable in (("/s/dev/", True), ("/s/prod/", False)):
+        key, gone = f"{folder}key", f"{folder}empty/gone"
+        lease = root.grant_lease(600)
+        old = root.put_all({key.encode(): b"old", gone.encode(): b"v"})
+        root.put(key.encode(), b"new", lease)
+        deleted = root.delete(gone.encode())
+        for address in (
+            url("keys", prefix=folder),
+            url("key_search", q=key),
+            url("key", key=key, rev=str(old)),
+            url("key_history", key=key),
+            url("history", prefix=folder),
+            url("history", prefix=folder, show="deleted"),
+            reverse("revision", args=["one", deleted]),
+            reverse("lease", args=["one", f"{lease:x}"]),
+        ):
+            assert offers(address) == is_writable, address
+        emptied = url("history", prefix=f"{folder}empty/")
+        assert offers(emptied, **HTMX, **{"HX-Target": "last-deletions"}) == is_writable
+    # The preview of a whole folder reads all its keys.
+    for prefix, is_readable in (("/s/", True), ("/", False)):
+        for name in ("keys", "history"):
+            links = select(bea.get(url(name, prefix=prefix)), f"a[href^='{url('restore_keys')}?']")
+            assert bool(links) == is_readable
+        links = select(bea.get(url("keys", prefix=prefix)), f"a[href^='{url('delete_keys')}']")
+        assert bool(links) == is_readable
+
+
+def file_of(*keys: str) -> bytes:
+    return "\n".join(json.dumps({"key": key, "value": "v"}) for key in keys).encode()
+
+
+def test_import_with_a_read_only_key_is_refused_before_its_first_write(team, root: Store) -> None:
+    bea = team(*DEVELOPER)
+    before = root.put(b"/s/prod/unchanged", b"v")
+    writable = [f"/s/dev/{number:03}" for number in range(OPS_MAX + 1)]
+    preview = upload(bea, file_of(*writable, "/s/prod/unchanged", "/s/prod/x"))
+    refused = apply(bea, preview)
+    assert refused.status_code == 403 and texts(refused, "[data-state=denied] code") == [
+        "/s/prod/x"
+    ]
+    assert root.revision() == before and not Job.objects.exists()
+    only_writable = press(bea, press(bea, refused, text="/dev/"), "Select only these")
+    assert effect(apply(bea, only_writable)) == f"Created {len(writable)} keys"
+
+
+def test_read_only_keys_can_be_copied_but_not_moved(team: Member, root: Store) -> None:
+    bea = team(*DEVELOPER)
+    root.put(b"/s/prod/x", b"v")
+    folders = {"prefix": "/s/prod/", "target": "/s/dev/"}
+    moved = apply(bea, ask(bea, "move_keys", **folders))
+    assert texts(moved, "[data-state=denied] code") == ["/s/prod/x"]
+    assert effect(apply(bea, ask(bea, "copy_keys", **folders))) == "Created 1 key"
+
+
+def test_write_is_checked_against_the_current_permissions(team: Member, root: Store) -> None:
+    bea = team(*DEVELOPER)
+    bea.get(url("keys"))  # caches the permissions
+    preview = upload(bea, file_of("/s/prod/x"))
+    assert apply(bea, preview).status_code == 403
+    root.client.grant_permission("team", "readwrite", "/s/prod/x")
+    assert effect(apply(bea, preview)) == "Created 1 key"
+
+
+def test_write_is_tried_if_the_permissions_are_unknown(team: Member, monkeypatch) -> None:
+    bea = team(*DEVELOPER)
+    monkeypatch.setattr("kvserver.admin.permissions.user_of", lambda config: "unknown")
+    stopped = apply(bea, upload(bea, file_of("/s/prod/x")))
+    text = text_of(stopped, "[data-state=ended-early]")
+    assert "bea doesn't have permission" in text and "ask an administrator" in text
+
+
+def test_folder_of_separately_writable_keys_is_deleted(team: Member, root: Store) -> None:
+    keys = [b"/s/%03d" % number for number in range(OPS_MAX + 1)]
+    bea = team((READ, b"/s/", b"/s0"), (WRITE, keys[0], b""), (WRITE, keys[1], b"/s0"))
+    root.put(keys[0], b"v")
+    root.put_all(dict.fromkeys(keys[1:], b"v"))
+    preview = bea.get(url("delete_keys", prefix="/s/"), follow=True)
+    assert effect(apply(bea, preview)) == f"Deleted {len(keys)} keys"

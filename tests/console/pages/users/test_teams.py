@@ -161,6 +161,16 @@ def test_team_account_loses_its_etcd_sign_in_when_another_could_use_it(
     assert carl.get(url("keys")).url.startswith(url("etcd_sign_in"))
 
 
+@pytest.mark.parametrize(("user", "password"), [("carl", "new password"), ("bea", "pw")])
+def test_saved_etcd_sign_in_survives_only_signing_in_as_the_same_user(
+    carl: Browser, root: Store, user: str, password: str
+) -> None:
+    root.client.change_password("carl", "new password")
+    assert carl.post(url("etcd_sign_in"), {"user": user, "password": password}).status_code == 302
+    later = browser_of(Account.objects.get(username="carl")).get(url("keys"))
+    assert later.status_code == (200 if user == "carl" else 302)
+
+
 def test_team_account_does_not_get_a_later_etcd_user_of_the_same_name(
     carl: Browser, console_admin: Browser
 ) -> None:
@@ -265,7 +275,7 @@ def test_limited_user_reverts_own_keys_of_a_larger_request(bea, root: Store, mon
     root.put_all(dict.fromkeys(names, b"new"))
     root.put(names[2], b"old")  # bea may only read this key
     preview = bea.get(
-        select(bea.get(url("history")), "a[href*='restore-previous']")[1]["href"], follow=True
+        select(bea.get(url("history")), "a[href*='restore-previous']")[0]["href"], follow=True
     )
     apply(bea, preview)
     assert [root.get(name) is None for name in names] == [True, False, False]

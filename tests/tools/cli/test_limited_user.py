@@ -1,0 +1,101 @@
+"""`kvctl` as a user who may read `/shop/`, and write only `/shop/dev/`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+
+from kvserver.admin.batches import OPS_MAX
+from kvserver.client import Client
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
+from tests.tools.cli.calling import Result
+
+pytestmark = pytest.mark.integration
+
+Run = Callable[..., Result]
+
+
+@pytest.fixture(scope="module", params=kinds("3.4"))
+def server(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+    directory = tmp_path_factory.mktemp("limited")
+    with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [one]:
+        with one.client() as client:
+            client.put("/shop/same", "v")
+            for name in ("root", "shop"):
+                client.add_role(name)
+                client.add_user(name, "pw")
+                client.grant_role(name, name)
+            client.grant_permission("shop", "read", "/shop/", prefix=True)
+            client.grant_permission("shop", "readwrite", "/shop/dev/", prefix=True)
+            client.enable_auth()
+        yield one
+
+
+@pytest.fixture
+def root(server: ServerProcess) -> Iterator[Client]:
+    with Client(server.client_url, user="root", password="pw", timeout_seconds=60) as client:
+        yield client
+
+
+@pytest.fixture
+def shop(kvctl: Run) -> Run:
+    return partial(kvctl, "--user=shop:pw")
+
+
+def file_of(*keys: str) -> bytes:
+    return "\n".join(json.dumps({"key": key, "value": "v"}) for key in keys).encode()
+
+
+@pytest.mark.parametrize(
+    "command", ["defrag", "user list", "member remove 1", "snapshot save file", "endpoint hashkv"]
+)
+def test_command_that_needs_root_says_so(shop: Run, command: str, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    result = shop(*command.split())
+    assert result.code != 0 and "needs the role root" in result.err
+
+
+@pytest.mark.parametrize("command", ["log", "log --since 1h", "get /shop/same --at now"])
+def test_command_that_needs_authors_suggests_history(shop: Run, command: str) -> None:
+    result = shop(*command.split())
+    assert "role root" in result.err and "kvctl history" in result.err
+    assert shop("history", "/shop/same").code == 0
+
+
+def test_denied_key_is_not_blamed_on_the_role_root(shop: Run) -> None:
+    result = shop("put", "/other", "v")
+    assert "kvctl user get" in result.err and "root" not in result.err
+
+
+@pytest.mark.parametrize("option", ["--yes", "--dry-run"])
+def test_import_with_a_read_only_key_writes_nothing(shop: Run, root: Client, option: str) -> None:
+    before = root.revision()
+    writable = (f"/shop/dev/{number}" for number in range(OPS_MAX))
+    result = shop("import", option, stdin=file_of(*writable, "/shop/same", "/shop/x"))
+    assert result.code == 1 and "user shop may not write /shop/x" in result.err
+    assert ("+ /shop/x" in result.out) == (option == "--dry-run")
+    assert root.revision() == before
+
+
+def test_import_ignores_an_unchanged_read_only_key(shop: Run) -> None:
+    assert "1 key stored" in shop("import", "-y", stdin=file_of("/shop/same", "/shop/dev/a")).out
+
+
+def test_undelete_with_a_read_only_key_writes_nothing(shop: Run, root: Client) -> None:
+    root.put("/shop/gone", "v")
+    root.delete("/shop/gone")
+    assert "may not write /shop/gone" in shop("undelete", "--prefix", "/shop/", "-y").err
+
+
+def test_import_ignores_permissions_while_authentication_is_off(
+    shop: Run, root: Client, server: ServerProcess
+) -> None:
+    root.disable_auth()
+    result = shop("import", "-y", stdin=file_of("/other/a"))
+    with server.client() as client:
+        client.enable_auth()
+    assert "1 key stored" in result.out
