@@ -6,8 +6,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-PIECE_OVERHEAD_BYTES = 48
-"""The memory that a short byte string in a queue takes in addition to its content."""
+PIECE_OVERHEAD_BYTES = 112
+"""The memory that a short byte string in a queue takes in addition to its content. It is 64 bytes,
+and 48 more for the object that marks a gRPC message as compressed."""
 
 
 class BodyStream:

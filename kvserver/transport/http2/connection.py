@@ -271,11 +271,13 @@ class Http2Connection(asyncio.Protocol):
         if writer.transport is None:
             return Usage(0)  # the connection is lost, and its calls are being cancelled
         heads = {stream.head for stream in self.table.streams.values()}
+        if (cached_head := self.requests.decoder.newest_head) is not None:
+            heads.add(cached_head)
         request_bytes = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
         request_bytes += len(self._buffer)
         if block is not None:
             request_bytes += block.held_bytes
-        request_bytes += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
+        request_bytes += self.requests.decoder.table_bytes + getsizeof(self.table.half_open)
         request_bytes += STREAM_TABLES_FACTOR * getsizeof(self.table.streams)
         largest_response = 0
         largest_stream = 0

@@ -141,12 +141,9 @@ class HeaderDecoder:
         return head
 
     @property
-    def memory_bytes(self) -> int:
-        """The estimated memory of the HPACK table and of the most recently cached request
-        headers."""
-        head = self.newest_head
-        size = sum(self._sizes) + len(self._sizes) * ENTRY_BYTES
-        return size if head is None else size + head.memory_bytes
+    def table_bytes(self) -> int:
+        """The estimated memory of the HPACK table."""
+        return sum(self._sizes) + len(self._sizes) * ENTRY_BYTES
 
     def trim(self) -> None:
         """Empty the caches to free memory. Only the most recently cached request headers are

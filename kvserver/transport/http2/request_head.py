@@ -27,6 +27,11 @@ HeadBuilder = Callable[[Sequence[Field]], "RequestHead"]
 MetadataValue = str | bytes
 
 _FIELD_OVERHEAD_BYTES: Final = 32
+_REFERENCE_BYTES: Final = 72
+"""The memory of a field in a list, without its strings. Compiled code makes a tuple for each."""
+_STRINGS_BYTES: Final = 320
+"""The memory of a field's name and value as bytes and as decoded metadata, without their content.
+Both sizes were measured in a member's process, with thousands of short fields."""
 _LENGTH_DIGITS_MAX: Final = 18
 _ECHOED_BYTES_MAX: Final = 256
 """Maximum length of a header value that is quoted in an error message."""
@@ -69,10 +74,7 @@ class RequestHead:
         self.refusal = refusal
         self.encoding = encoding
         self.content_length = content_length
-        # Count repeated references to an HPACK table entry once, because they share their strings.
-        distinct = {(id(name), id(value)): (name, value) for name, value in fields}
-        kept = list(distinct.values()) if kind == "grpc" else fields
-        self.memory_bytes = 2 * list_bytes(kept) + 16 * len(fields) + len(refusal)
+        self.memory_bytes = _fields_memory_bytes(fields, kind == "grpc") + len(refusal)
         """The estimated memory of this object, including the decoded metadata."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.parsed_metadata: Any = None
@@ -84,6 +86,18 @@ class RequestHead:
         if self._metadata is None:
             self._metadata = _metadata(self.fields)
         return self._metadata
+
+
+def _fields_memory_bytes(fields: Sequence[Field], is_grpc_call: bool) -> int:
+    """Estimate the memory of the fields of a request, before and after they are decoded."""
+    # Repeated references to an HPACK table entry share their strings, and gRPC decodes only one.
+    distinct = {(id(name), id(value)): (name, value) for name, value in fields}
+    size = len(fields) * _REFERENCE_BYTES
+    for name, value in list(distinct.values()) if is_grpc_call else fields:
+        text = name + value
+        character_bytes = 1 if text.isascii() else 4
+        size += _STRINGS_BYTES + len(text) * (1 + character_bytes)
+    return size
 
 
 def _metadata(fields: Sequence[Field]) -> dict[str, MetadataValue]:

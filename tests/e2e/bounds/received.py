@@ -161,6 +161,12 @@ def long_range_end() -> bytes:
 
 HPACK_BOMB = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
 """Adds a field of 4 kB to the table, and refers to it until the headers have a megabyte."""
+REPEATED_HEADERS = b"\x90" * 4000
+"""References to one field of the static table."""
+EMOJI = "\N{GRINNING FACE}".encode()
+"""A decoded string with this character takes four bytes for each of its characters."""
+DISTINCT_HEADERS = b"".join(hpack_encoder.field(b"%03x" % number, EMOJI) for number in range(1500))
+WIDE_HEADER = hpack_encoder.field(b"x", b"v" * 16_000 + EMOJI)
 MANY_VALUES = b'{"compare":[' + b"{}," * (VALUES_PER_TXN_OP * TXN_OPS_MAX // 2 - 2) + b"{}]}"
 ONE, ANY = {"user": "anonymous"}, {"user": "anonymous", "fills_limit": True}
 
@@ -200,6 +206,9 @@ CASES = [
         for path in STREAMS
     ),
     sent(KV + "Put", "HPACK bombs", calls(KV + "Put", 100, bytes, False, HPACK_BOMB), 8, **ONE),
+    sent(WATCH, "repeated headers", calls(WATCH, 2500, bytes, False, REPEATED_HEADERS), **ANY),
+    sent(WATCH, "distinct headers", calls(WATCH, 1000, bytes, False, DISTINCT_HEADERS), **ANY),
+    sent(WATCH, "wide characters", calls(WATCH, 6000, bytes, False, WIDE_HEADER), **ANY),
     sent(KV + "Put", "open calls", calls(KV + "Put", 40_000, bytes, False), 3, **ONE),
     sent(
         KV + "Put",
