@@ -166,3 +166,14 @@ def test_huffman_decoder_rejects_what_the_library_rejects(data: bytes) -> None:
             huffman.decode(data)
     else:
         assert huffman.decode(data) == expected
+
+
+def test_newest_head_keeps_the_token_after_a_request_without_one() -> None:
+    decoder = HeaderDecoder(CountingFactory(), lambda size: None)
+    encoder = hpack.Encoder()
+    for more in ([("token", "old")], [("token", "new")], []):
+        decoder.decode(encoder.encode(BASE + more))
+    for _ in range(2):
+        assert decoder.newest_head is not None
+        assert decoder.newest_head.metadata["token"] == "new"
+        decoder.trim()

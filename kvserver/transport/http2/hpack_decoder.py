@@ -132,13 +132,11 @@ class HeaderDecoder:
 
     @property
     def newest_head(self) -> RequestHead | None:
-        """Return the request headers that were cached most recently, or None."""
-        cache = self._heads or self._blocks
-        decoded = next(reversed(cache.values()), None)
-        if decoded is None:
-            return None
-        head, _ = decoded
-        return head
+        """Return the request headers that were cached most recently, or None. Headers with an auth
+        token are preferred, because clients send some requests without their token."""
+        heads = [head for head, _ in (self._heads or self._blocks).values()]
+        heads = [head for head in heads if head.has_token] or heads
+        return heads[-1] if heads else None
 
     @property
     def table_bytes(self) -> int:
@@ -146,11 +144,12 @@ class HeaderDecoder:
         return sum(self._sizes) + len(self._sizes) * ENTRY_BYTES
 
     def trim(self) -> None:
-        """Empty the caches to free memory. Only the most recently cached request headers are
-        kept."""
+        """Empty the caches to free memory. Only `newest_head` is kept."""
         self._blocks.clear()
         if len(self._heads) > 1:
-            self._heads = dict([self._heads.popitem()])
+            kept = self.newest_head
+            numbers = [numbers for numbers, (head, _) in self._heads.items() if head is kept][-1]
+            self._heads = {numbers: self._heads[numbers]}
 
     def decode(self, block: bytes) -> Decoded:
         """Decode a header block into (headers, timeout in seconds or None). Raises

@@ -40,6 +40,7 @@ _CONNECTION_FIELDS: Final = frozenset(
 )
 _PSEUDO_FIELDS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 _TRANSPORT_FIELDS: Final = frozenset((b"te", b"grpc-encoding", b"grpc-accept-encoding", b":method"))
+_TOKEN_FIELDS: Final = frozenset((b"token", b"authorization"))
 _BROWSER_FIELDS: Final = frozenset(name.encode() for name in BROWSER_HEADERS)
 _ACCEPTED: Final = (b"grpc-accept-encoding", b",".join(ENCODINGS))
 
@@ -52,6 +53,7 @@ class RequestHead:
         "content_length",
         "encoding",
         "fields",
+        "has_token",
         "kind",
         "memory_bytes",
         "method",
@@ -74,6 +76,7 @@ class RequestHead:
         self.refusal = refusal
         self.encoding = encoding
         self.content_length = content_length
+        self.has_token = any(name in _TOKEN_FIELDS for name, _ in fields)
         self.memory_bytes = _fields_memory_bytes(fields, kind == "grpc") + len(refusal)
         """The estimated memory of this object, including the decoded metadata."""
         self._metadata: Mapping[str, MetadataValue] | None = None
