@@ -27,9 +27,9 @@ HeadBuilder = Callable[[Sequence[Field]], "RequestHead"]
 MetadataValue = str | bytes
 
 _FIELD_OVERHEAD_BYTES: Final = 32
-_REFERENCE_BYTES: Final = 72
+_REFERENCE_BYTES: Final = 96
 """The memory of a field in a list, without its strings. Compiled code makes a tuple for each."""
-_STRINGS_BYTES: Final = 320
+_STRINGS_BYTES: Final = 288
 """The memory of a field's name and value as bytes and as decoded metadata, without their content.
 Both sizes were measured in a member's process, with thousands of short fields."""
 _LENGTH_DIGITS_MAX: Final = 18
@@ -98,8 +98,9 @@ def _fields_memory_bytes(fields: Sequence[Field], is_grpc_call: bool) -> int:
     size = len(fields) * _REFERENCE_BYTES
     for name, value in list(distinct.values()) if is_grpc_call else fields:
         text = name + value
-        character_bytes = 1 if text.isascii() else 4
-        size += _STRINGS_BYTES + len(text) * (1 + character_bytes)
+        # One wide character makes a decoded string four times as large, and it is built in steps.
+        copies = 2 if text.isascii() else 6
+        size += _STRINGS_BYTES + copies * len(text)
     return size
 
 
