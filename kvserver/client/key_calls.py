@@ -246,6 +246,6 @@ class Pages:
         key_count = len(page.kvs)
         limit_by_size = PAGE_BYTES * key_count // page.ByteSize()
         target_seconds = PAGE_TIMEOUT_SHARE * self._client._seconds
-        limit_by_time = max(int(key_count * target_seconds / seconds), key_count)
+        limit_by_time = max(key_count * target_seconds / seconds, key_count)  # may be infinite
         limit_by_growth = math.ceil(key_count * self._growth)
-        return max(1, min(limit_by_size, limit_by_time, limit_by_growth, self._limit_max))
+        return max(1, int(min(limit_by_size, limit_by_time, limit_by_growth, self._limit_max)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 import pytest
@@ -85,3 +86,7 @@ def test_values_arrive_over_a_slow_link_without_repeated_timeouts(
     read_all, seconds_per_key: float, timeouts: int
 ) -> None:
     assert read_all(Member(1000, seconds_per_key=seconds_per_key)).timeouts == timeouts
+
+
+def test_pages_grow_without_a_timeout(read_all) -> None:
+    assert read_all(Member(60_000, _seconds=math.inf)).limits[-1] == 10_000
