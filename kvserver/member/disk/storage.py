@@ -48,8 +48,8 @@ class _FlushThreadState(Enum):
 
 
 class _TimedFlush:
-    """A flush that records when the flush thread starts it. Before that, it may wait for seconds
-    while the thread closes a replaced file."""
+    """A flush, or a step of a defragmentation, that records when the flush thread starts it. Before
+    that, it may wait for seconds while the thread closes a replaced file."""
 
     def __init__(self, job: Job, clock: Clock) -> None:
         self.job = job
@@ -169,7 +169,8 @@ class MemberStorage:
 
     @property
     def flush_seconds(self) -> float:
-        """How long the current flush has been running; 0 if there is none."""
+        """How long the current flush or job of `run_between_flushes` has been running; 0 if there
+        is none."""
         return 0.0 if self._flush is None else self._flush.seconds
 
     def warn_if_flush_is_slow(self) -> None:
@@ -248,7 +249,13 @@ class MemberStorage:
         make_job, done = self._other_job
         self._other_job = None
         self._flush_state = _FlushThreadState.OTHER_JOB
-        self._flush_thread.submit(make_job(), done)
+        timed = _TimedFlush(make_job(), self._clock)
+        self._flush = timed
+        self._flush_thread.submit(timed, lambda _: self._other_job_done(timed.job, done))
+
+    def _other_job_done(self, job: Job, done: Callable[[Job], None]) -> None:
+        self._flush = None
+        done(job)
 
     def resume_flushes(self) -> None:
         """Allow flushes again after a job of `run_between_flushes`."""

@@ -14,6 +14,7 @@ from console.cluster_api.client_pool import clients
 from console.domain.alerts import cluster_problems
 from console.monitoring.recorder import record
 from kvserver.admin.health import latency_checks
+from kvserver.proto import rpc_pb2
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, states, text_of, texts
 from tests.support.members.clusters import cluster_of, running_cluster
@@ -114,6 +115,19 @@ def test_overview_names_the_member_whose_commit_hangs(
         health = Reader(cluster).health()
         assert [problem.kind for problem in cluster_problems(health)] == ["commit-hangs"]
         assert health.rows[0].member.election_timeout_seconds == 1.5
+        clients.close()
+
+
+def test_hanging_step_of_a_defragmentation_is_reported(cluster, tmp_path, monkeypatch) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members:
+        members[0].process.environment = {"GOFAIL_FAILPOINTS": 'defragBeforeCopy=sleep("1h")'}
+        members.start()
+        cluster.endpoints = members[0].process.client_url
+        cluster.save()
+        monkeypatch.setattr(latency_checks, "HANGING_COMMIT_SECONDS", 0.5)
+        call = members[0].maintenance.Defragment.future(rpc_pb2.DefragmentRequest())
+        wait_until(lambda: Reader(cluster).health().has_finding("commit-hangs"), 60, "a warning")
+        assert not call.done()
         clients.close()
 
 
