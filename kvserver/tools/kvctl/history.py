@@ -291,7 +291,7 @@ def undelete(
     if not changes:
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
     revisions = {last_deletions[change.key].kv.mod_revision for change in changes}
-    export_advice = _export_advice(arguments[0], revisions)
+    export_advice = _export_advice(arguments[0], revisions, leased)
     _require_room(connection, changes, export_advice)
     for change in changes:
         print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")
@@ -308,7 +308,7 @@ def undelete(
     print(f"restored {restored} {'key' if restored == 1 else 'keys'}")
 
 
-def _export_advice(prefix: str, deletion_revisions: set[int]) -> str:
+def _export_advice(prefix: str, deletion_revisions: set[int], leased: Leased) -> str:
     first = min(deletion_revisions)
     last = max(deletion_revisions)
     text = (
@@ -320,7 +320,8 @@ def _export_advice(prefix: str, deletion_revisions: set[int]) -> str:
             f" The deletions continued until revision {last}; keys that were written meanwhile "
             "need a later --rev."
         )
-    return f"{text} When there is room, run `kvctl import --only-new deleted.ndjson`"
+    option = "" if leased is Leased.SKIP else f" --leased {leased}"
+    return f"{text} When there is room, run `kvctl import --only-new{option} deleted.ndjson`"
 
 
 def _require_room(connection: Connection, changes: Sequence[Change], advice: str) -> None:

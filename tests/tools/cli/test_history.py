@@ -86,16 +86,19 @@ def test_undelete_that_does_not_fit_names_the_export(tmp_path: Path, monkeypatch
         assert "Compact" not in failure
 
 
-def test_undelete_advice_keeps_existing_keys(tmp_path: Path, monkeypatch) -> None:
+def test_undelete_advice_keeps_existing_keys_and_restores_leased_ones(
+    tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     with running(keydeck_server(tmp_path / "data")) as server, server.client() as client:
         endpoint = f"--endpoints={server.endpoint}"
-        client.txn([], [Put(key, "old") for key in ("/a/changed", "/a/deleted", "/a/recreated")])
+        client.txn([], [Put(key, "old") for key in ("/a/changed", "/a/recreated")])
+        client.put("/a/deleted", "old", lease=client.grant_lease(3600).ID)
         client.delete("/a/deleted", "/a/z")
         client.txn([], [Put("/a/changed", "new"), Put("/a/recreated", "new")])
         alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=1)
         client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 60)
-        failure = call(endpoint, "undelete", "/a/", "--prefix", "--yes").err
+        failure = call(endpoint, "undelete", "/a/", "--prefix", "--yes", "--leased=attach").err
         client.disarm_alarm(1, rpc_pb2.NOSPACE)
         for command in re.findall("`kvctl (.*?)`", failure):
             assert call(endpoint, *shlex.split(command), stdin=b"\n").code == 0
