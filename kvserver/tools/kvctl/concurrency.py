@@ -119,10 +119,14 @@ def _run_with_lock(program: Sequence[str], key: bytes, revision: int) -> None:
         raise CommandFailed(reason, int(code) if code.isdigit() else 1)
 
 
+REGISTRIES = "Service registries with keys of the form NAME/LEASE look the same."
+
+
 @ctl_command(
     "locks",
     arguments="[<prefix>]",
-    help="Print the locks and elections: who holds them and for how long, and who waits.",
+    help="Print the locks and elections: who holds them and for how long, and who waits. "
+    + REGISTRIES,
 )
 def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
@@ -167,6 +171,8 @@ def _lock_lines(held_locks: list[HeldLock]) -> Iterator[str]:
             since = f"since revision {participant.created_revision}"
             end = f"ends in {participant.remaining_seconds} s unless it is renewed"
             yield f"  {relation} lease {participant.lease_hex}{value} {since}; {end}"
+    if any(lock.waiting for lock in held_locks):
+        yield f"Note: {REGISTRIES}"
 
 
 def _print_holder(connection: Connection, response: rpc_pb2.RangeResponse) -> None:
