@@ -55,6 +55,9 @@ class LimitedReader(Reader):
     ) -> None:
         super().__init__(cluster, is_serializable=is_serializable)
         self.spans = spans
+        self._counts: dict[tuple[KeyRange, int], int] = {}
+        """The numbers of keys by range and revision. Each read of a tree or a search counts all
+        later parts, so this saves most calls of a user with many ranges."""
 
     def reading(self, *, is_serializable: bool) -> Reader:
         return LimitedReader(self.cluster, self.spans, is_serializable=is_serializable)
@@ -81,6 +84,10 @@ class LimitedReader(Reader):
                 options["limit"] = limit - len(merged.kvs)
                 # Once the limit is reached, only count the keys: a limit of 0 would return all.
                 options["count_only"] = options.get("count_only") or not options["limit"]
+            known_count = self._counts.get((keys, options.get("revision", 0)))
+            if known_count is not None and options.get("count_only") and merged.HasField("header"):
+                merged.count += known_count
+                continue
             answer = super()._range(keys.start, keys.end, **options)
             if not options.get("revision"):  # read all parts at the same revision
                 options["revision"] = answer.header.revision
@@ -88,6 +95,7 @@ class LimitedReader(Reader):
                 merged.header.CopyFrom(answer.header)
             merged.kvs.extend(answer.kvs)
             merged.count += answer.count
+            self._counts[keys, options["revision"]] = answer.count
         if sorts_by_mod_revision:
             merged.kvs.sort(key=lambda kv: -kv.mod_revision)
             if limit:
