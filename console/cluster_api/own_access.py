@@ -6,10 +6,9 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Any
 
 from console.cluster_api import ClusterError, Denied, Reader, auth
-from console.cluster_api.identity import connection_user, describe_user
+from console.cluster_api.identity import connection_user
 from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, readable
 from console.domain.users.spans import Span, request_range, union
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
@@ -105,15 +104,6 @@ def writable_keys(reader: Reader) -> Writable:
     permissions = (permission for role in access.roles for permission in role.permissions)
     spans = union(permission.span for permission in permissions if WRITE in permission.rights)
     return Writable(spans, readable(access.roles))
-
-
-def write_limits(reader: Reader, span: Span) -> dict[str, Any]:
-    """Return the template context that disables editing if the connection's etcd user may write no
-    key of the range `span`."""
-    if writable_keys(reader).overlaps(span):
-        return {}
-    why = f"{describe_user(reader.cluster)} doesn't have permission to write here"
-    return {"may_edit": False, "why_not_edit": why}
 
 
 def count_keys(reader: Reader, span: Span) -> int | None:

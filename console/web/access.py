@@ -35,15 +35,18 @@ from django.utils.functional import SimpleLazyObject
 from django_htmx.middleware import HtmxDetails
 
 from console.audit_log import note_refusal, reveal
-from console.cluster_api import Reader, Writer, clients
+from console.cluster_api import NoLeader, Reader, Writer, clients
 from console.cluster_api.directory_cache import Reading
+from console.cluster_api.identity import describe_user
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.own_access import Writable, writable_keys
 from console.cluster_api.personal_credentials import recall
 from console.cluster_api.read_slots import read_slot
 from console.domain.roles import Role
+from console.domain.users.spans import Span
 from console.domain.values import masking
 from console.models import Account, Cluster
+from console.monitoring.sampler import sampler
 from console.web.redirects import reload_path
 from console.web.revision_field import redirect_from_time
 from console.web.visibility import sees_all_results
@@ -213,7 +216,7 @@ def enter_cluster(
     request.cluster = cluster  # type: ignore[attr-defined]
     request.role = role  # type: ignore[attr-defined]
     request.reader = Reader(cluster)  # type: ignore[attr-defined]
-    request.writable = SimpleLazyObject(lambda: writable_keys(Reader(cluster)))  # type: ignore[attr-defined]
+    request.writable = SimpleLazyObject(lambda: _writable_keys(cluster))  # type: ignore[attr-defined]
     clients.store_id(cluster)
     if request.session.get("cluster") != slug:
         request.session["cluster"] = slug
@@ -236,9 +239,35 @@ def enter_cluster(
             f"role. You are signed in as {cluster.user_name}. Without a quorum, roles can't be "
             "checked, so only console admins have access."
         )
-    if rule.own_ranges:
+    if rule.own_ranges and _has_quorum(cluster):
         request.reader = within_own_ranges(Reader(cluster))  # type: ignore[attr-defined]
     return None
+
+
+def _has_quorum(cluster: Cluster) -> bool:
+    """False if the quorum is known to be lost. Reading permissions would then only time out."""
+    try:
+        sampler.check_quorum(cluster)
+    except NoLeader:
+        return False
+    return True
+
+
+def _writable_keys(cluster: Cluster) -> Writable:
+    return writable_keys(Reader(cluster)) if _has_quorum(cluster) else Writable()
+
+
+def write_limits(request: ConsoleRequest, span: Span) -> dict[str, Any]:
+    """Return the template context that disables editing if the account could edit keys, but its
+    etcd user may write no key of the range `span`."""
+    if (
+        request.role < Role.EDITOR
+        or request.cluster.is_read_only
+        or request.writable.overlaps(span)
+    ):
+        return {}
+    why = f"{describe_user(request.cluster)} doesn't have permission to write here"
+    return {"may_edit": False, "why_not_edit": why}
 
 
 def to_etcd_sign_in(request: HttpRequest, slug: str) -> HttpResponse:

@@ -9,7 +9,6 @@ from django.shortcuts import redirect, render
 from django.utils import timezone
 
 from console.audit_log import etcdctl_for, note_read
-from console.cluster_api.own_access import write_limits
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import ViewOptions
@@ -22,7 +21,7 @@ from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import keep_separator, key_context, lease_of
 from console.pages.keys.tree_pane import tree_url
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, allow, write_limits
 from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import key_of, key_url, list_url
@@ -56,8 +55,7 @@ def key(request: ConsoleRequest) -> HttpResponse:
             name, view_options.revision, consistency=view_options.consistency
         ),
     }
-    if request.role >= Role.EDITOR and not request.cluster.is_read_only:
-        page |= write_limits(request.reader, span_of(name, b""))
+    page |= write_limits(request, span_of(name, b""))
     is_automatic_refresh = bool(request.headers.get("X-Refresh"))
     if stored is None:
         status = 200 if is_automatic_refresh else 404

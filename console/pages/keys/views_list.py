@@ -14,7 +14,6 @@ from django.shortcuts import redirect, render
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.limited_reader import LimitedReader
-from console.cluster_api.own_access import write_limits
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of, natural_order
 from console.domain.keys.view_options import PLAIN, SEPARATOR, ViewOptions
@@ -27,7 +26,7 @@ from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import keep_separator, view_options_context
 from console.pages.keys.tree_pane import read_tree, tree_url
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, allow, write_limits
 from console.web.errors import cluster_error
 from console.web.key_urls import InvalidInput, bytes_of, list_url, page_of, page_url, path_parts
 from console.web.layout import page_context
@@ -113,9 +112,7 @@ def _prefix_context(
             prefix, PAGE_KEYS, page.revision, consistency=view_options.consistency
         ),
     }
-    if request.role >= Role.EDITOR and not cluster.is_read_only:
-        span = span_of(page.range.start, page.range.end)
-        context |= write_limits(request.reader, span)
+    context |= write_limits(request, span_of(page.range.start, page.range.end))
     if prefix and request.role >= Role.OPERATOR:
         context["access_url"] = page_url(cluster, "permissions", shape="prefix", key=show(prefix))
     return context

@@ -17,13 +17,12 @@ from django.template.defaultfilters import pluralize
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied
-from console.cluster_api.own_access import write_limits
 from console.domain.records import LeaseTime
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.web.access import ConsoleRequest, WriteRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow, write_limits
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.forms import DurationField, Form, LeaseField
 from console.web.key_urls import InvalidInput, bytes_of, lease_id, number_of
@@ -74,7 +73,7 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
         context, lease_time = _read_lease(request, numeric_id)
     command = etcdctl_for(request.cluster).line("lease timetolive", numeric_id, keys=True)
     if key := next((key for key in lease_time.keys if key not in request.writable), None):
-        context |= write_limits(request.reader, span_of(key, b""))
+        context |= write_limits(request, span_of(key, b""))
     status = 404 if lease_time.is_gone else 200
     return render(
         request, "leases/lease.html", page | context | {"command": command}, status=status

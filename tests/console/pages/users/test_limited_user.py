@@ -10,13 +10,16 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
+from console.cluster_api import NoLeader, Reader, own_access
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.encryption import encrypt
 from console.jobs import runner
 from console.models import Cluster, Job
+from console.monitoring.sampler import sampler
 from console.pages.watch.scope import RANGES_MAX
 from kvserver.admin.batches import OPS_MAX
+from kvserver.client.key_ranges import prefix_end
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import select, states, text_of, texts
 from tests.console.support.previews import apply, ask, effect, press, upload
@@ -106,6 +109,31 @@ def test_folder_with_nothing_readable_is_refused(team: Member, page: str) -> Non
     assert bea.get(url(page, prefix="/t/c/", q="x")).status_code == 403
 
 
+def test_tree_counts_each_of_many_ranges_once(team: Member, root: Store, monkeypatch) -> None:
+    folders = [b"/t/%02d/" % number for number in range(30)]
+    bea = team(*((READ, folder, prefix_end(folder)) for folder in folders))
+    for folder in folders:
+        root.put_all({b"%s%d" % (folder, number): b"v" for number in range(40)})
+    calls = []
+    read = Reader._range
+    monkeypatch.setattr(Reader, "_range", lambda *args, **kw: calls.append(1) or read(*args, **kw))
+    level = bea.get(url("key_tree", prefix="/t/", level="2"), headers=HTMX)
+    assert texts(level, ".cnt") == ["40"] * len(folders)
+    assert len(calls) <= 2 * len(folders)
+
+
+def test_permissions_are_not_read_without_a_quorum(team: Member, root: Store, monkeypatch) -> None:
+    def no_quorum(cluster: Cluster) -> None:
+        raise NoLeader("UNAVAILABLE", "no leader", "")
+
+    bea = team((READ, b"/t/", b"/t0"))
+    root.put(b"/t/a", b"v")
+    monkeypatch.setattr(sampler, "check_quorum", no_quorum)
+    monkeypatch.setattr(own_access, "own_access", lambda reader: pytest.fail("this would block"))
+    assert bea.get(url("keys", prefix="/t/")).status_code == 503
+    assert "/t/a" in bea.get(url("keys", prefix="/t/", read="serializable")).text
+
+
 def test_tree_level_with_nothing_readable_reports_a_failure(team: Member) -> None:
     bea = team((READ, b"/t/b/", b"/t/b0"))
     level = bea.get(url("key_tree", prefix="/t/c/", level="3"), headers=HTMX)
@@ -137,9 +165,9 @@ def test_watch_of_a_parent_folder_names_the_ranges_that_it_omits(team: Member, r
     page = bea.get(url("watch", prefix="/t/"))
     assert page.status_code == 200 and "own-ranges" in states(page)
     assert len(select(page, ".events > li")) == 1 and "/t/00" in text_of(page, ".events")
-    assert texts(page, "[data-incomplete] a") == [key.decode() for key in keys[-2:]]
-    last = bea.get(select(page, "[data-incomplete] a")[-1]["href"])
-    assert len(select(last, ".events > li")) == 1 and not select(last, "[data-incomplete]")
+    assert texts(page, "#omitted-ranges[data-incomplete] a") == [key.decode() for key in keys[-2:]]
+    last = bea.get(select(page, "#omitted-ranges[data-incomplete] a")[-1]["href"])
+    assert len(select(last, ".events > li")) == 1 and not select(last, "#omitted-ranges")
 
 
 DEVELOPER = ((READ, b"/s/", b"/s0"), (READ_WRITE, b"/s/dev/", b"/s/dev0"))
