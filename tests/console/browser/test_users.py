@@ -231,8 +231,9 @@ def as_rita(tab: Visit, three: list[ServerProcess]) -> None:
     expect(page).to_have_url(re.compile("/c/ours$"))
     expect(page.locator("[data-live='on']")).to_be_visible()  # the socket uses rita too
     sidebar(page, "Keys")
-    page.get_by_role("link", name="/pub/", exact=True).click()
-    expect(page.locator("main")).to_contain_text("/pub/")
+    expect(page.locator("[data-state=own-ranges]")).to_contain_text("under /pub/")
+    expect(page.locator("#tree")).not_to_contain_text("permission denied")
+    tab.assert_accessible()
     sidebar(page, "Access")
     expect(page.locator(".reach")).to_contain_text("under /pub/")
     tab.assert_accessible()
