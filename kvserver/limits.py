@@ -45,6 +45,10 @@ UNAPPLIED_ENTRIES_MAX: Final = 5000
 """New proposals are rejected while more than this many committed entries wait to be applied
 (spec/kv.md L3)."""
 
+# Values that tools and the console display
+INFLATED_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The most bytes that a compressed value is expanded to."""
+
 # Backend
 QUOTA_BYTES_DEFAULT: Final = 2 * 1024**3
 QUOTA_BYTES_WARN: Final = 8 * 1024**3

@@ -25,13 +25,14 @@ from pygments.lexers import JsonLexer
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC
+from kvserver.admin.kubernetes_objects.objects import MAGIC, uncompressed
 from kvserver.admin.kubernetes_objects.objects import decode as decode_object
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.values import message_pack
 from kvserver.admin.values.change_summary import readable_object
-from kvserver.admin.values.encodings import GZIP_MAGIC, INFLATED_BYTES_MAX, from_base64, from_gzip
+from kvserver.admin.values.encodings import GZIP_MAGIC, from_base64, from_gzip
 from kvserver.admin.values.value_check import YamlReader, is_json, is_text
+from kvserver.limits import INFLATED_BYTES_MAX
 
 HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024
@@ -393,7 +394,7 @@ def searched_texts(
     """Yield the texts in which a search looks for a match: the stored value, and its displayed form
     without highlighting. `mask` is applied to the value, and to the content of a gzip or
     MessagePack value. `needles` has the `json_needle` of each searched text."""
-    value = mask(value)
+    value = mask(uncompressed(value))
     if is_text(value):
         yield value
         with suppress(RecursionError):
@@ -447,4 +448,12 @@ def fitting(value: bytes) -> list[Decoder]:
             decoder for decoder in DECODERS if decoder.name != "gzip" and decoder.fits(shown)
         )
         return [replace(best, decode=lambda _: replace(best.decode(shown), is_masked=True))]
-    return [decoder for decoder in DECODERS if decoder.fits(value)]
+    plain = uncompressed(value)
+    return [_applied_to(plain, decoder) for decoder in DECODERS if decoder.fits(plain)]
+
+
+def _applied_to(plain: bytes, decoder: Decoder) -> Decoder:
+    """Make a decoder show the `plain` form of a value. Hex still shows the stored bytes."""
+    if decoder.name == "hex":
+        return decoder
+    return replace(decoder, decode=lambda _: decoder.decode(plain))

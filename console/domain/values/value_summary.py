@@ -8,8 +8,9 @@ from typing import Any
 
 from console.domain.byte_text import show
 from console.domain.values.masking import masked_start
+from kvserver.admin.kubernetes_objects.compression import FRAME_MAGIC
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompressed
 
 PREVIEW_BYTES = 160
 SCANNED_BYTES = 512
@@ -21,6 +22,7 @@ SIGNATURES = (
     (b"\x89PNG\r\n\x1a\n", "PNG image"),
     (b"\xff\xd8\xff", "JPEG image"),
     (b"\x1f\x8b", "gzip data"),
+    (FRAME_MAGIC, "Compressed Kubernetes object"),  # damaged, or too large
     (b"PK\x03\x04", "ZIP file"),
     (b"%PDF-", "PDF file"),
     (b"-----BEGIN CERTIFICATE", "PEM certificate"),
@@ -41,6 +43,7 @@ class Summary:
 def summary_of(value: bytes, key: bytes = b"") -> Summary:
     """Describe a value in one line, with secrets masked. An extension of `key`, such as .yaml,
     helps to name the format."""
+    value = uncompressed(value)
     if value.startswith(MAGIC):
         try:
             return Summary(_object(decode(value)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
@@ -31,7 +32,9 @@ def find_resource(word: str, definitions: Callable[[], Iterable[Mapping[str, Jso
 
 def _all_resources(definitions: Callable[[], Iterable[Mapping[str, Json]]]) -> Iterator[Resource]:
     yield from table().resources
-    yield from map(custom_resource, definitions())
+    for definition in definitions():
+        with suppress(KeyError, TypeError):  # an incomplete definition must not hide the others
+            yield custom_resource(definition)
 
 
 def custom_resource(definition: Mapping[str, Json]) -> Resource:
@@ -45,6 +48,22 @@ def custom_resource(definition: Mapping[str, Json]) -> Resource:
         f"{spec['group']}/{names['plural']}",
         tuple(names.get("shortNames") or ()),
     )
+
+
+def resource_of(key: str) -> str:
+    """Return the name of the resource under which a key is stored, such as `pods` or
+    `crontabs.example.com`, or "" if there is none. The apiserver's prefix usually has one folder,
+    but it may have none or two."""
+    for prefix_folders in (1, 0, 2):
+        folders = key.split("/")[1 + prefix_folders : -1]
+        path = "/".join(folders) + "/"
+        for resource in table().resources:
+            if path.startswith(f"{resource.folder}/"):
+                return f"{resource.plural}.{resource.group}".rstrip(".")
+        if len(folders) >= 2 and "." in folders[0]:
+            group, plural, *_ = folders
+            return f"{plural}.{group}"
+    return ""
 
 
 def object_key(resource: Resource, prefix: str, namespace: str, name: str) -> str:

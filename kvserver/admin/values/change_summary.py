@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompressed
 from kvserver.admin.values import message_pack
-from kvserver.admin.values.encodings import INFLATED_BYTES_MAX, from_gzip
+from kvserver.admin.values.encodings import from_gzip
 from kvserver.admin.values.secret_masks import SecretValue, masked_pair
 from kvserver.admin.values.value_check import is_text
 from kvserver.admin.values.value_diff import Difference, differences
+from kvserver.limits import INFLATED_BYTES_MAX
 
 MaskPair = Callable[[bytes, bytes], tuple[bytes, bytes]]
 
@@ -52,10 +53,12 @@ def summarize(before: bytes, after: bytes, mask: MaskPair = masked_pair) -> Chan
 
 
 def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
-    """Decode two values if both are gzip or MessagePack.
+    """Decompress Kubernetes objects, and decode two values if both are gzip or MessagePack.
 
-    They stay encoded if either is a `SecretValue`, or if the decoded values would be too large or
-    equal. Equal results would hide that the stored bytes differ."""
+    The latter stay encoded if either is a `SecretValue`, or if the decoded values would be too
+    large or equal. Equal results would hide that the stored bytes differ."""
+    before = uncompressed(before)
+    after = uncompressed(after)
     if isinstance(before, SecretValue) or isinstance(after, SecretValue):
         return before, after
     for unpack in (from_gzip, message_pack.to_json):

@@ -7,8 +7,9 @@ import gzip
 import io
 import zlib
 
+from kvserver.limits import INFLATED_BYTES_MAX
+
 GZIP_MAGIC = b"\x1f\x8b"
-INFLATED_BYTES_MAX = 2 * 1024 * 1024
 BASE64_BYTES_MIN = 8
 """Shorter values are too often valid base64 by accident."""
 

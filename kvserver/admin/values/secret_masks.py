@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompressed
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.values.value_fields import Field, Scalar, parse_fields
 
@@ -130,6 +130,10 @@ Replacement = Callable[[bytes], bytes]
 
 
 def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
+    plain = uncompressed(value)
+    if plain is not value:
+        shown = _replace_secrets(plain, replacement)
+        return value if shown == plain else shown
     text = _kubernetes_text(value, replacement) if value.startswith(MAGIC) else None
     if text:
         return text

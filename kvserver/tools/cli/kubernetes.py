@@ -22,13 +22,23 @@ import click
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.json_text import Json, compact, pretty
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, embedded, encode, type_of
+from kvserver.admin.kubernetes_objects.objects import (
+    ENCRYPTED,
+    MAGIC,
+    decode,
+    embedded,
+    encode,
+    type_of,
+    uncompressed,
+)
 from kvserver.admin.kubernetes_objects.resources import (
     DEFINITIONS,
     ETCD_PREFIX,
     find_resource,
     object_key,
+    resource_of,
 )
+from kvserver.admin.kubernetes_objects.table import Resource
 from kvserver.admin.kubernetes_objects.yaml_text import from_yaml, to_yaml
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
@@ -41,6 +51,8 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import columns, write_lines
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.terminal import one_line
+
+StoredObject = tuple[kv_pb2.KeyValue, dict[str, Json]]
 
 
 class ReadKeys(Protocol):
@@ -104,7 +116,8 @@ def print_objects(
     etcd_prefix: str,
 ) -> None:
     """Print what `kubectl get` would print, from the keys that `read` returns. Raises
-    `CommandFailed` for invalid arguments, and for a missing or unreadable object."""
+    `CommandFailed` for invalid arguments. It also does if an object is missing or unreadable, but
+    only after it has printed the others."""
     if not arguments:
         bad_arguments("get needs a type of resource, such as pods")
     resource_type, *names = arguments
@@ -114,31 +127,70 @@ def print_objects(
     if "" in names:
         bad_arguments("an object's name can't be empty")
     prefix = ("/" + etcd_prefix.lstrip("/")).rstrip("/")
-
-    def custom_resource_definitions() -> Iterator[Json]:
-        for kv in read(f"{prefix}/{DEFINITIONS}/".encode(), is_prefix=True):
-            yield decode_object(kv.value, kv.key.decode(errors="replace"))
-
-    try:
-        resource = find_resource(resource_type, custom_resource_definitions)
-    except ObjectError as error:
-        raise CommandFailed(str(error)) from None
+    resource = _find_resource(read, prefix, resource_type)
     if all_namespaces:
         if names:
             bad_arguments("a name can't be combined with --all-namespaces")
         namespace = ""
-    objects: list[tuple[kv_pb2.KeyValue, dict[str, Json]]] = []
+    objects: list[StoredObject] = []
+    failures: list[CommandFailed] = []
     for name in names or [""]:
         key = object_key(resource, prefix, namespace, name).encode()
         kvs = list(read(key, is_prefix=not name))
         if name and not kvs:
-            raise CommandFailed(f'{resource.plural} "{name}" not found')
-        objects += [(kv, decode_object(kv.value, kv.key.decode(errors="replace"))) for kv in kvs]
+            failures.append(CommandFailed(f'{resource.plural} "{name}" not found'))
+        objects += _readable_objects(kvs, failures)
     for kv, content in objects:
         metadata = content.setdefault("metadata", {})
         metadata["resourceVersion"] = str(kv.mod_revision)
         if not show_managed_fields:
             metadata.pop("managedFields", None)
+    if objects or not failures:
+        _print_objects(objects, resource, namespace, form, is_single=len(names) == 1)
+    if failures:
+        _print_errors(failures[:-1])
+        raise failures[-1]
+
+
+def _find_resource(read: ReadKeys, prefix: str, resource_type: str) -> Resource:
+    """Return the resource that the user has named. Unreadable definitions of custom resources are
+    reported only if no other definition matches."""
+    failures: list[CommandFailed] = []
+
+    def definitions() -> Iterator[Json]:
+        kvs = read(f"{prefix}/{DEFINITIONS}/".encode(), is_prefix=True)
+        return (content for _, content in _readable_objects(kvs, failures))
+
+    try:
+        return find_resource(resource_type, definitions)
+    except ObjectError as error:
+        _print_errors(failures)
+        raise CommandFailed(str(error)) from None
+
+
+def _readable_objects(
+    kvs: Iterable[kv_pb2.KeyValue], failures: list[CommandFailed]
+) -> Iterator[StoredObject]:
+    """Yield the objects that can be decoded, and append an error for each other to `failures`."""
+    for kv in kvs:
+        try:
+            content = decode(kv.value)
+            if not isinstance(content.get("metadata", {}), dict):
+                raise ObjectError("the metadata isn't an object")
+        except ObjectError as error:
+            failures.append(CommandFailed(f"{one_line(kv.key)}: {error}", EXIT_BAD_INPUT))
+        else:
+            yield kv, content
+
+
+def _print_errors(failures: Iterable[CommandFailed]) -> None:
+    for failure in failures:
+        print(f"Error: {failure}", file=sys.stderr)
+
+
+def _print_objects(
+    objects: list[StoredObject], resource: Resource, namespace: str, form: str, *, is_single: bool
+) -> None:
     if form in ("json", "yaml"):
         contents = [content for _, content in objects]
         object_list = {
@@ -147,7 +199,7 @@ def print_objects(
             "kind": "List",
             "metadata": LIST_METADATA,
         }
-        content = contents[0] if len(names) == 1 else object_list
+        content = contents[0] if is_single else object_list
         write_lines([format_object(content, form).removesuffix("\n")])
     elif not objects:
         where = f" in {namespace} namespace" if resource.is_namespaced and namespace else ""
@@ -217,7 +269,7 @@ def print_sizes(
     for kv in kvs:
         size = len(kv.key) + len(kv.value)
         history_size = history_bytes.get(kv.key, 0) if history_bytes else 0
-        by_kind[_kind_label(kv.value)].add(size, history_size)
+        by_kind[_kind_label(kv)].add(size, history_size)
         total.add(size, history_size)
     titles = ["KIND", "OBJECTS", "SIZE", "LARGEST"]
     if history_bytes is not None:
@@ -237,12 +289,16 @@ def print_sizes(
     write_lines(columns(titles, rows))
 
 
-def _kind_label(value: bytes) -> str:
+def _kind_label(kv: kv_pb2.KeyValue) -> str:
+    """Name an object's kind. A value that can't be read counts under the resource of its key."""
     with suppress(ObjectError):
-        version, kind = type_of(value)
+        version, kind = type_of(kv.value)
         if kind:
             return f"{kind} ({version})"
-    return "(not an object)"
+    resource = resource_of(kv.key.decode(errors="replace"))
+    if kv.value.startswith(ENCRYPTED):
+        return f"{resource} (encrypted)".lstrip()
+    return f"{resource} (unreadable)" if resource else "(not an object)"
 
 
 def _largest_first(item: tuple[str, _Sizes]) -> tuple[int, int, str]:
@@ -277,7 +333,7 @@ def decode_command(path: str | None, form: str, meta_only: bool, batch_process: 
         return
     data = _read_input(path)
     if form == "proto":
-        sys.stdout.buffer.write(_extract_object(data))
+        sys.stdout.buffer.write(uncompressed(_extract_object(data)))
         return
     content = decode_object(_extract_object(data), path or "standard input")
     write_lines([format_object(_select_fields(content, meta_only), form).removesuffix("\n")])

@@ -15,6 +15,9 @@ from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, embedded, e
 from kvserver.admin.kubernetes_objects.quantity import canonical, to_integer
 from kvserver.admin.kubernetes_objects.table import table
 from kvserver.admin.kubernetes_objects.yaml_text import from_yaml, to_yaml
+from kvserver.limits import INFLATED_BYTES_MAX
+from kvserver.wire.fields import BYTES, write_field
+from tests.support.kubernetes.compressed_objects import CONFIG_MAP, compressed, frame
 from tests.support.programs.tools import run_go
 
 STORED_KINDS_MIN = 150
@@ -147,3 +150,78 @@ def test_huge_kubernetes_resource_quantities_are_rejected(
 ) -> None:
     with pytest.raises(ObjectError, match="digits"):
         read(text)
+
+
+def stored(version: bytes, body: bytes) -> bytes:
+    header = write_field(1, BYTES, version) + write_field(2, BYTES, b"Newer")
+    parts = enumerate((header, body, b"", b""), 1)
+    return MAGIC + b"".join(write_field(number, BYTES, part) for number, part in parts)
+
+
+METADATA = table().kind("v1", "Newer").write({"metadata": {"name": "a"}})
+SPEC = write_field(2, BYTES, write_field(1, BYTES, b"training"))
+
+
+@pytest.mark.parametrize(
+    ("version", "body"),
+    [
+        (b"scheduling.k8s.io/v9", METADATA + SPEC),
+        (b"newer.k8s.io/v1", METADATA + SPEC),
+        (b"v1", METADATA),
+        (b"apps/v1", b"\x08\x07" + SPEC),  # the first field isn't metadata
+    ],
+)
+def test_unknown_built_in_kind_is_encoded_unchanged(version: bytes, body: bytes) -> None:
+    value = stored(version, body)
+    assert encode(from_yaml(to_yaml(decode(value)))) == value
+
+
+@pytest.mark.parametrize(
+    ("version", "added"), [(b"apps/v1", {"spec": {}}), (b"aggregated.example.com/v1", {})]
+)
+def test_unknown_kind_is_refused_if_an_apiserver_might_ignore_fields(version, added) -> None:
+    with pytest.raises(ObjectError):
+        encode(decode(stored(version, METADATA + SPEC)) | added)
+
+
+@pytest.mark.parametrize(
+    ("version", "fields"),
+    [
+        ("example.com/v1", {}),
+        ("example.com/v1", {"spec": {}, "field2": 1}),
+        ("gateway.networking.k8s.io/v1", {}),
+        ("gateway.networking.k8s.io/v1", {"spec": {"field2": 1}}),
+    ],
+)
+def test_custom_resource_stays_json(version: str, fields: Json) -> None:
+    content = {"apiVersion": version, "kind": "Custom", "metadata": {"name": "a"}, **fields}
+    assert json.loads(encode(content)) == content
+
+
+def test_object_that_an_apiserver_has_compressed_is_decoded() -> None:
+    assert type_of(CONFIG_MAP) == ("v1", "ConfigMap")
+    assert "option7 = needle7" in to_yaml(decode(CONFIG_MAP))
+
+
+@pytest.mark.parametrize("pack", [compressed, lambda value: frame(0, value)])
+@pytest.mark.parametrize(("before", "after"), [(b"", b""), (b"", b"\n"), (b"/a/b\n", b"\n")])
+def test_frame_is_found_in_the_output_of_get(pack, before: bytes, after: bytes) -> None:
+    assert decode(embedded(before + pack(encode(POD)) + after)) == decode(encode(POD))
+
+
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [
+        (CONFIG_MAP[:-1], "damaged"),
+        (b"\0k8s", "damaged"),
+        (frame(2, b""), "unknown algorithm 2"),
+        (frame(1, b"\x80" * 100_000), "malformed"),
+        (frame(1, CONFIG_MAP[9:-20]), "malformed"),
+        (compressed(b"{" + b" " * INFLATED_BYTES_MAX), "expands to more than"),
+        (compressed(CONFIG_MAP), "not a Kubernetes object"),
+    ],
+    ids=range(7),
+)
+def test_unreadable_frame_is_refused(value: bytes, error: str) -> None:
+    with pytest.raises(ObjectError, match=error):
+        decode(value)

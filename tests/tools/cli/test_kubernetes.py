@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from kvserver.admin.kubernetes_objects.json_text import Json
 from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.tools.kvutl.main import run as run_kvutl
+from tests.support.kubernetes.compressed_objects import compressed
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK
 from tests.tools.cli.calling import Result, call
@@ -54,6 +56,18 @@ OBJECTS = [
     ("/registry/example.com/crontabs/default/nightly", CRON_TAB),
     ("/minions/worker", NODE),
 ]
+MIXED = {
+    "/mixed/pods/shop/api": encode(pod("api", "shop")),
+    "/mixed/pods/shop/cut": encode(pod("cut", "shop"))[:9],
+    "/mixed/pods/shop/hidden": b"k8s:enc:aescbc:v1:key1:\xff",
+    "/mixed/pods/shop/odd": b'{"metadata": 1}',
+    "/mixed/pods/shop/web": compressed(encode(pod("web", "shop"))),
+    "/mixed/example.com/crontabs/pods/hidden": b"k8s:enc:aescbc:v1:key1:\xff",
+    "/mixed/example.com/crontabs/pods/nightly": encode(CRON_TAB),
+    "/mixed/apiextensions.k8s.io/customresourcedefinitions/a-damaged": b"\xff",
+    "/mixed/apiextensions.k8s.io/customresourcedefinitions/crontabs": encode(CRON_TABS),
+}
+"""Readable and unreadable objects of an apiserver with another prefix."""
 
 Get = Callable[..., Result]
 
@@ -66,6 +80,8 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]
         endpoints = f"--endpoints={server.client_url}"
         for key, content in OBJECTS:
             assert call(endpoints, "put", key, stdin=encode(content)).code == 0
+        for key, value in MIXED.items():
+            assert call(endpoints, "put", key, stdin=value).code == 0
         assert call(endpoints, "compaction", "2").code == 0
         snapshot = str(directory / "snapshot.db")
         assert call(endpoints, "snapshot", "save", snapshot).code == 0
@@ -204,3 +220,22 @@ def test_kubernetes_get_refuses_an_empty_name(sources: dict[str, Get]) -> None:
 def test_kubernetes_decode_refuses_several_objects(objects: tuple[Json, Json]) -> None:
     printed = b"".join(b"/k\n" + encode(content) + b"\n" for content in objects)
     assert "several objects" in call("kubernetes", "decode", stdin=printed).err
+
+
+def test_kubernetes_get_prints_readable_objects_and_names_the_others(sources) -> None:
+    for source in sources.values():
+        pods = source("get", "pods", "-A", "-o", "name", "--etcd-prefix=/mixed")
+        assert pods.code != 0 and pods.out == "pods/api\npods/web\n"
+        assert re.findall(r"/mixed/pods/shop/(\w+)", pods.err) == ["cut", "hidden", "odd"]
+        custom = source("get", "crontabs", "-A", "-o", "name", "--etcd-prefix=/mixed")
+        assert custom.code != 0 and custom.out == "crontabs.example.com/nightly\n"
+        assert "a-damaged" in source("get", "other", "--etcd-prefix=/mixed").err
+
+
+def test_kubernetes_analyze_counts_unreadable_values_under_their_resource(sources) -> None:
+    for source in sources.values():
+        result = source("analyze", "/mixed/")
+        counts = dict(re.findall(r"(?m)^(\S+ \(.*\)) +(\d+)", result.out))
+        assert (result.code, result.err) == (0, "") and "hidden" not in result.out
+        assert counts["Pod (v1)"] == counts["pods (unreadable)"] == "2"
+        assert counts["pods (encrypted)"] == counts["crontabs.example.com (encrypted)"] == "1"

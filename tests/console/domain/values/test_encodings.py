@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from console.domain.values.decoders import Decoded, fitting
-from kvserver.admin.values.encodings import INFLATED_BYTES_MAX
+from kvserver.limits import INFLATED_BYTES_MAX
 
 CONTENT = {"size": 2**63, "tags": ["é", None]}
 JSON = json.dumps(CONTENT).encode()
