@@ -15,7 +15,9 @@ from pathlib import Path
 import click
 
 from kvserver.admin.batches import Change, txn_of
-from kvserver.admin.values.value_check import check, format_of
+from kvserver.admin.kubernetes_objects.compression import FRAME_MAGIC
+from kvserver.admin.kubernetes_objects.objects import ENCRYPTED, MAGIC
+from kvserver.admin.values.value_check import check, format_of, is_text
 from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
@@ -26,7 +28,7 @@ from kvserver.tools.kvctl.machine_defaults import caller_environment
 @ctl_command(
     "edit",
     arguments="<key>",
-    help="Change a value in $EDITOR. It is stored only if no other client has changed it "
+    help="Change a text value in $EDITOR. It is stored only if no other client has changed it "
     "meanwhile, and if JSON, YAML or TOML is still valid.",
 )
 def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
@@ -35,6 +37,8 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings)
     current = connection.client.get(key)
     before = current.value if current else b""
+    if current and (not is_text(before) or before.startswith(ENCRYPTED)):
+        raise CommandFailed(_binary_refusal(arguments[0], before, has_lease=bool(current.lease)))
     revision = current.mod_revision if current else 0
     value_format = format_of(key, before)
     with draft_file(before, value_format) as path, call_errors():
@@ -50,6 +54,25 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
                 "the new value and edit again"
             )
     print(f"stored at revision {response.header.revision}")
+
+
+def _binary_refusal(key: str, value: bytes, *, has_lease: bool) -> str:
+    """Explain that an editor would damage `value`, and name the commands that can change it."""
+    get = f"kvctl get --print-value-only {shlex.quote(key)}"
+    put = f"kvctl put {'--ignore-lease ' if has_lease else ''}{shlex.quote(key)}"
+    if value.startswith(ENCRYPTED):
+        return f"{key} is an encrypted Kubernetes object. Use `kubectl edit`"
+    if value.startswith((MAGIC, FRAME_MAGIC)):
+        return (
+            f"{key} is a Kubernetes object, which a text editor would damage. Use `kubectl edit`. "
+            f"Without an API server, run `{get} | kvctl kubernetes decode > object.yaml`, edit "
+            f"that file, and run `kvctl kubernetes encode -f object.yaml > object.bin && {put} "
+            "< object.bin`"
+        )
+    return (
+        f"the value of {key} isn't text, so a text editor would damage it. "
+        f"To replace it with a file, run `{put} < FILE`"
+    )
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.admin.kubernetes_objects.objects import decode
 from kvserver.client import Client
 from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
@@ -26,6 +28,7 @@ from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.edit import run_editor
 from kvserver.tools.kvctl.mirror import Mirror
 from kvserver.tools.kvctl.watch import run_program
+from tests.support.kubernetes.compressed_objects import CONFIG_MAP
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, PROGRAMS, ServerProcess
 from tests.tools.cli.calling import Result, call
@@ -86,6 +89,29 @@ def test_edit_refuses_an_editor_that_is_no_command(command: str, monkeypatch) ->
     monkeypatch.setenv("VISUAL", command)
     with pytest.raises(CommandFailed, match="is not a command"):
         run_editor("/no/such/file", b"", "")
+
+
+@pytest.mark.parametrize("value", [b"\xff", b"\n\x03web", b"k8s:enc:aescbc:v1:a:b", CONFIG_MAP])
+def test_edit_refuses_a_value_that_is_not_text(kvctl: Run, done: Done, editor, value) -> None:
+    assert kvctl("put", "edit/binary", stdin=value).code == 0
+    before = revision(done)
+    result = kvctl("edit", "edit/binary", VISUAL=editor("echo more >> $1"))
+    assert (result.code, revision(done)) == (1, before)
+
+
+def test_commands_that_edit_suggests_change_a_kubernetes_object(
+    kvctl: Run, done: Done, server: ServerProcess, tmp_path: Path
+) -> None:
+    lease = done("lease", "grant", "600").split()[1]
+    kvctl("put", "edit/object", f"--lease={lease}", stdin=CONFIG_MAP)
+    _, save, store = re.findall("`(.*?)`", kvctl("edit", "edit/object").err)
+    script = f"{save} && sed -i s/needle7/changed/ object.yaml && {store}"
+    variables = {"PATH": f"{PROGRAMS}:{os.environ['PATH']}", "ETCDCTL_ENDPOINTS": server.client_url}
+    subprocess.run(script, shell=True, cwd=tmp_path, env=os.environ | variables, check=True)
+    with server.client() as client:
+        stored = client.get("edit/object")
+    assert stored is not None and stored.lease == int(lease, 16)
+    assert "option7 = changed" in str(decode(stored.value))
 
 
 def test_edit_command_creates_a_missing_key(done: Done, editor: Callable[[str], str]) -> None:
