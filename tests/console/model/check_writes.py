@@ -11,7 +11,7 @@ from tests.console.model.check_history import CHANGE_ROWS, revision_of, size_of
 from tests.console.model.generate import random_prefix
 from tests.console.model.visitor import Visitor, rows
 from tests.console.support import previews
-from tests.console.support.pages import Page, numbers, select, states, texts
+from tests.console.support.pages import Page, numbers, select, states, text_of, texts
 
 Values = dict[bytes, bytes]
 
@@ -97,9 +97,11 @@ def _apply(visitor: Visitor, page: Page, wanted: Values) -> Page | None:
     if not all(visitor.model.may("write", key) for key in shown):
         assert _stored(visitor) == before
         return None
-    if not visitor.model.is_root and "ended-early" in states(page):
+    if "ended-early" in states(page):
         # A put with a lease needs permission for all keys of that lease (spec/auth.md §3).
-        assert "permission denied" in page.text
+        leased = [kv.key for kv in visitor.root.range(b"\0", b"\0").kvs if kv.lease]
+        assert not all(visitor.model.may("write", key) for key in leased)
+        assert visitor.model.user in text_of(page, "#job")
         return None
     assert sum(numbers(effect)) == sum(numbers(previews.effect(page))) == len(listed)
     assert _stored(visitor) == wanted
