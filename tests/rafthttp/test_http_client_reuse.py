@@ -27,6 +27,8 @@ class FakeMember:
         self.connections: list[asyncio.StreamWriter] = []
         self.requests = 0
         self.request_received = asyncio.Event()
+        self.closed = asyncio.Event()
+        """Set when a connection has ended."""
         self.url = ""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -41,6 +43,7 @@ class FakeMember:
                 await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
+            self.closed.set()
 
 
 @asynccontextmanager
@@ -100,8 +103,63 @@ async def test_closed_connection_is_not_reused(is_announced: bool) -> None:
     async with member_and_client(CLOSING if is_announced else RESPONSE) as (member, client):
         await post(client, member.url)
         member.connections[0].transport.abort()
-        assert await post(client, member.url) == "ok"
-        assert len(member.connections) == 2
+        await until_closed(client)
+        # Only a new connection can carry this request, because it is sent only once.
+        response = await client.request(member.url, "POST", "/leases", is_repeatable=False)
+        assert (response.text, len(member.connections)) == ("ok", 2)
+
+
+async def until_closed(client: HttpClient) -> None:
+    """Wait until the client has noticed that its idle connections are closed. A connection fails
+    its pending response then."""
+    for connection in list(client._idle):
+        connection.response = asyncio.get_running_loop().create_future()
+        await asyncio.wait([connection.response], timeout=WAIT_SECONDS)
+
+
+async def test_request_with_an_unknown_outcome_is_not_repeated_unless_it_may_be() -> None:
+    async with member_and_client(RESPONSE, b"") as (member, client), asyncio.timeout(WAIT_SECONDS):
+        await post(client, member.url)
+        member.request_received.clear()
+        request = asyncio.create_task(client.request(member.url, "POST", "/", is_repeatable=False))
+        await member.request_received.wait()
+        member.connections[0].transport.abort()
+        with pytest.raises(PeerUnreachable):
+            await request
+        assert (len(member.connections), member.requests) == (1, 2)
+
+
+async def test_connection_of_a_timed_out_request_is_closed() -> None:
+    async with member_and_client(b"") as (member, client), asyncio.timeout(WAIT_SECONDS):
+        with pytest.raises(PeerUnreachable, match="timed out"):
+            await client.request(member.url, "POST", "/", timeout_seconds=0.01)
+        await member.closed.wait()
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+async def test_stopped_client_keeps_no_connection(is_idle: bool, monkeypatch) -> None:
+    monkeypatch.setattr(http_client, "PEER_IDLE_SECONDS_MAX", 2 * WAIT_SECONDS)
+    async with member_and_client(b"") as (member, client), asyncio.timeout(WAIT_SECONDS):
+        request = asyncio.create_task(post(client, member.url))
+        await member.request_received.wait()
+        if not is_idle:
+            client.stop()
+        member.connections[0].write(RESPONSE)
+        assert await request == "ok"
+        if is_idle:
+            client.stop()
+        await member.closed.wait()
+
+
+async def test_upload_closes_its_connection_if_its_source_fails() -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"first"
+        raise OSError("the database can't be read")
+
+    async with member_and_client(b"") as (member, client), asyncio.timeout(WAIT_SECONDS):
+        with pytest.raises(OSError, match="can't be read"):
+            await client.upload(member.url, "/raft/snapshot", {}, chunks(), WAIT_SECONDS)
+        await member.closed.wait()
 
 
 async def test_connection_closed_during_a_request_is_replaced() -> None:
