@@ -25,16 +25,23 @@ values = st.one_of(st.none(), st.binary(max_size=30))
 class WatchMachine(RuleBasedStateMachine):
     """Three streams with small sinks over one history."""
 
-    @initialize(work=st.sampled_from([1, 5, 3000]), fragment_bytes=st.sampled_from([80, 2_000_000]))
-    def begin(self, work: int, fragment_bytes: int) -> None:
+    @initialize(
+        work=st.sampled_from([1, 5, 3000]),
+        fragment_bytes=st.sampled_from([80, 2_000_000]),
+        sent_bytes=st.sampled_from([30, 2_000_000]),
+    )
+    def begin(self, work: int, fragment_bytes: int, sent_bytes: int) -> None:
         self.history = FakeHistory()
-        # Reads end within revisions, some revisions are long, and queues fill up.
+        # Reads end within revisions, some revisions are long, queues fill up, deliveries are
+        # postponed, and old revisions are swept.
         limits = WorkLimits(
             first_read_events=2,
             revision_events_max=1,
             revision_step_events=2,
             read_events_max=5,
             queued_bytes_max=300,
+            sent_bytes_max=sent_bytes,
+            recent_revisions_max=3,
             watch_step_microseconds=work,
         )
         self.hub = new_hub(self.history, fragment_bytes, limits)
@@ -101,6 +108,12 @@ class WatchMachine(RuleBasedStateMachine):
         )
         self.logs[stream].add_request(request)
         self.streams[stream].request(rpc_pb2.WatchRequest(create_request=request))
+
+    @rule(key=keys, end=ends, flags=st.integers(0, 15))
+    def create_on_all_streams(self, key: bytes, end: bytes, flags: int) -> None:
+        """Only equal watches share a response, and separate draws are seldom equal."""
+        for stream in range(len(self.streams)):
+            self.create(stream, key, end, None, 0, flags)
 
     @rule(stream=streams, watch_id=st.sampled_from([0, 1, 2, 3, 7, -4]))
     def cancel(self, stream: int, watch_id: int) -> None:
@@ -170,7 +183,5 @@ class WatchMachine(RuleBasedStateMachine):
             assert log.check(history.truth, compacted) == []
 
 
-WatchMachine.TestCase.settings = settings(
-    max_examples=120, stateful_step_count=60, deadline=None, derandomize=True
-)
+WatchMachine.TestCase.settings = settings(max_examples=120, stateful_step_count=60, deadline=None)
 TestWatchMachine = WatchMachine.TestCase
