@@ -11,9 +11,11 @@ import re
 import signal
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import pytest
 
+REPOSITORY = Path(__file__).resolve().parents[2]
 KEPT = re.compile(
     "PATH|HOME|USER|LOGNAME|TMPDIR|XDG_CACHE_HOME|LD_LIBRARY_PATH|TERM|BUILD_NUMBER|PYTEST_.*"
     # for the tests that compile or install something
@@ -30,7 +32,11 @@ FIXED = {"LANG": "C.UTF-8", "TZ": "UTC", "KEYDECK_COMPILED": "0", CLEANED: "1"}
 
 
 def cleaned(variables: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in variables.items() if KEPT.fullmatch(name)} | FIXED
+    kept = {name: value for name, value in variables.items() if KEPT.fullmatch(name)}
+    if "KEYDECK_PROGRAMS" not in kept:
+        # Otherwise the programs of a borrowed `.venv` would run the sources of another checkout.
+        kept["PYTHONPATH"] = str(REPOSITORY)
+    return kept | FIXED
 
 
 def _reset_signals() -> None:
