@@ -22,3 +22,9 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/install-packages system
       - run: make test-system PARTS=${{ matrix.part }}
+  random-examples:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: make test ARGS=--hypothesis-profile=random

@@ -124,7 +124,5 @@ class LeaseMachine(RuleBasedStateMachine):
         assert sorted(self.lessor.take_due(self.now, 100)) == sorted(self.ttl)
 
 
-LeaseMachine.TestCase.settings = settings(
-    max_examples=100, stateful_step_count=50, deadline=None, derandomize=True
-)
+LeaseMachine.TestCase.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)
 TestLeaseMachine = LeaseMachine.TestCase

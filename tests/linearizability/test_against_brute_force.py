@@ -75,7 +75,7 @@ def _alter(draw: st.DrawFn, answer: Any) -> None:
         answer.header.revision = max(1, answer.header.revision + draw(st.sampled_from([-1, 1])))
 
 
-@settings(max_examples=400, deadline=None, derandomize=True)
+@settings(max_examples=400, deadline=None)
 @given(histories())
 def test_linearizability_checker_agrees_with_a_brute_force_search(history: list[Operation]) -> None:
     expected = is_explained(history)

@@ -38,7 +38,7 @@ kvs = st.builds(
     value=value_bytes,
     lease=st.just(0) | leases,
 )
-ci = settings(derandomize=True, deadline=None, max_examples=200)
+ci = settings(deadline=None, max_examples=200)
 
 
 @ci

@@ -202,6 +202,4 @@ class BackendMachine(RuleBasedStateMachine):
 
 
 TestBackendMachine = BackendMachine.TestCase
-TestBackendMachine.settings = settings(
-    max_examples=80, stateful_step_count=40, deadline=None, derandomize=True
-)
+TestBackendMachine.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)

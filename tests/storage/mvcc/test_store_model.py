@@ -441,7 +441,6 @@ StoreMachine.TestCase.settings = settings(
     max_examples=150,
     stateful_step_count=40,
     deadline=None,
-    derandomize=True,
     suppress_health_check=list(HealthCheck),
 )
 TestStore = StoreMachine.TestCase

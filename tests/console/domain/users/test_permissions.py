@@ -41,9 +41,7 @@ from console.domain.users.spans import (
 )
 from tests.support.access.model import AuthModel
 
-NO_DEADLINE = settings(
-    deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
-)
+NO_DEADLINE = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Hypothesis settings without time limits, which would depend on the machine."""
 
 NUMBERS = {"read": 0, "write": 1, "readwrite": 2}

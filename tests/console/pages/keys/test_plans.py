@@ -138,7 +138,7 @@ def test_edits_of_different_lines_are_merged(as_editor, store: Store, prefix) ->
 LINES = st.lists(st.sampled_from(["a\n", "b\n", "c\n"]), max_size=6).map("".join)
 
 
-@settings(deadline=None, derandomize=True)
+@settings(deadline=None)
 @given(LINES, LINES)
 def test_three_way_merge_returns_the_edited_text_when_only_one_side_changed(base, edited) -> None:
     assert merge(base, edited, base) == merge(base, base, edited) == edited
@@ -163,7 +163,7 @@ def test_overlapping_edits_need_a_manual_merge(theirs, yours, merged) -> None:
 # --- batches, without a server --------------------------------------------------------------------
 
 
-@settings(deadline=None, derandomize=True)
+@settings(deadline=None)
 @given(st.lists(st.sampled_from([0, 9, 90_000, 400_000, 2_000_000]), max_size=300))
 def test_write_batches_respect_their_limits_and_contain_every_change(sizes) -> None:
     changes = [Change(b"%d" % n, 0, bytes(size)) for n, size in enumerate(sizes)]

@@ -52,7 +52,7 @@ PAIRS = st.dictionaries(
 )
 
 
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=100, deadline=None)
 @given(PAIRS, st.binary(min_size=1, max_size=2), st.booleans(), st.booleans())
 def test_search_finds_every_match_once(pairs, data, case, values) -> None:
     needle = Needle(data, case, values)
@@ -78,7 +78,7 @@ def test_each_search_step_stops_at_its_call_byte_or_time_limit(monkeypatch) -> N
 
 
 @given(st.text("ab*", max_size=6), st.text("ab/", min_size=1, max_size=8))
-@settings(max_examples=300, deadline=None, derandomize=True)
+@settings(max_examples=300, deadline=None)
 def test_wildcards_match_like_a_shell_pattern(pattern: str, name: str) -> None:
     found = Needle.parse(pattern).find(Key(name.encode(), None, 1, 1, 1, 0))
     assert (found is not None) == fnmatchcase(name, f"*{pattern}*")

@@ -69,7 +69,7 @@ KEYS = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=150, deadline=None)
 @given(
     KEYS, st.sampled_from([b"", b"/", b"a", b"/a/", b"\xff"]), st.sampled_from([b"/", b"a", b"//"])
 )

@@ -32,7 +32,7 @@ BYTES = st.one_of(
 )
 
 
-@settings(max_examples=200, deadline=None, derandomize=True)
+@settings(max_examples=200, deadline=None)
 @given(
     st.lists(
         st.tuples(BYTES.filter(bool), BYTES, st.integers(-(2**63), 2**63 - 1)),

@@ -285,7 +285,7 @@ def test_keys_selected_in_a_list_are_deleted(as_editor, put, prefix) -> None:
 LISTINGS = st.dictionaries(st.binary(min_size=1, max_size=1), st.integers(1, 2), max_size=30)
 
 
-@settings(deadline=None, derandomize=True)
+@settings(deadline=None)
 @given(LISTINGS, LISTINGS)
 def test_paired_listings_name_every_key_once(old, now) -> None:
     listings = (iter([Key(k, None, 1, one[k], 1, 0) for k in sorted(one)]) for one in (old, now))
