@@ -9,6 +9,8 @@ from kvserver import __version__
 
 KEYDECK_VERSION = __version__
 SERVER_VERSION = "3.7.5"
+"""The etcd release that Keydeck reports, and that the tests compare it with. ARCHITECTURE.md says
+how to follow a new one."""
 CLUSTER_VERSION = "3.7.0"
 STORAGE_VERSION = "3.7.0"
 OWN_MINOR = (3, 7)
@@ -23,4 +25,4 @@ def minor_version(text: str) -> tuple[int, int] | None:
     return (int(match[1]), int(match[2])) if match else None
 
 
-assert minor_version(SERVER_VERSION) == OWN_MINOR
+assert minor_version(SERVER_VERSION) == minor_version(CLUSTER_VERSION) == OWN_MINOR

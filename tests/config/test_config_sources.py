@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvserver.config import Config, load
+from kvserver.version import SERVER_VERSION
 
 Environment = dict[str, str]
 
@@ -253,7 +254,7 @@ def test_version_and_help_flags_exit_with_status_0(capsys: pytest.CaptureFixture
         assert stop.value.code == 0
         out = capsys.readouterr().out
         if "--version" in arguments:
-            assert out.splitlines()[0] == "etcd Version: 3.7.5"
+            assert out.splitlines()[0] == f"etcd Version: {SERVER_VERSION}"
             assert len(out.splitlines()) == 4
             assert "Keydeck" in out
         else:

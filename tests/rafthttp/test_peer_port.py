@@ -16,6 +16,7 @@ from kvserver.raft.types import ConfState, Message, MessageType, Snapshot
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.http_client import HttpConnection, request_head
 from kvserver.rafthttp.identity import Identity
+from kvserver.version import SERVER_VERSION
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.members.in_process import running
 
@@ -183,7 +184,7 @@ async def test_newly_added_member_can_open_raft_streams(port: Port) -> None:
     async with asyncio.timeout(60):
         first = await dial()
         head = await heads.get()
-        assert (head["status"], head["x-server-version"]) == ("200", "3.7.5")
+        assert (head["status"], head["x-server-version"]) == ("200", SERVER_VERSION)
         assert head["transfer-encoding"] == "chunked"
         assert "content-type" not in head
         assert (await pieces.get())[0] == 0, "a link heartbeat"

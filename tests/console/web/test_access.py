@@ -233,7 +233,7 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
         return reverse(name, args=[cluster.slug, "7abc"])
     if name in {"job", "job_live", "abort_job", "download_saved"} or "key_job" in name:
         return reverse(name, args=[cluster.slug, 1])
-    if isinstance(RULES[name][0], Role):
+    if isinstance(rule_of(name).who, Role):
         return reverse(name, args=[cluster.slug]) + "?key=/t/access-table"
     return reverse(name)
 

@@ -1,6 +1,7 @@
 """The real etcd releases that Keydeck is compared with.
 
-The reference is 3.7. Older releases are for tests whose subject is how they differ from it.
+The reference is the release that Keydeck reports. Older releases are for tests whose subject is how
+they differ from it.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.version import SERVER_VERSION
 from tests.support.programs.tools import from_conda, from_go
 from tests.support.tiers import Tier
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-REFERENCE = "3.7"
+REFERENCE = SERVER_VERSION.rpartition(".")[0]
 OLD_ETCD = pytest.mark.system("old-etcd")
 """The marker of tests that run a release before the reference."""
 VERSIONS = {
@@ -25,7 +27,7 @@ VERSIONS = {
     "3.5": "3.5.36",
     "3.5.16": "3.5.16",  # before 3.5.20, the member table in the database is often stale
     "3.6": "3.6.17",
-    "3.7": "3.7.5",
+    REFERENCE: SERVER_VERSION,
 }
 PROGRAMS = {
     "etcd": "go.etcd.io/etcd/server/v3",
