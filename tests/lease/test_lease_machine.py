@@ -77,6 +77,13 @@ class LeaseMachine(RuleBasedStateMachine):
         self.owner[key] = lease_id
         self.keys[lease_id].add(key)
 
+    @rule(lease_id=ids, attached=st.lists(keys, max_size=3))
+    def grant_and_put(self, lease_id: int, attached: list[bytes]) -> None:
+        """Separate draws seldom give a lease a second key, or move a key to another lease."""
+        self.grant(lease_id, 10)
+        for key in attached:
+            self.put(lease_id, key)
+
     @rule(count=st.integers(1, 3))
     def expire(self, count: int) -> None:
         found = self.lessor.take_due(self.now, count)

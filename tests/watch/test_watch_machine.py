@@ -28,7 +28,7 @@ class WatchMachine(RuleBasedStateMachine):
     @initialize(
         work=st.sampled_from([1, 5, 3000]),
         fragment_bytes=st.sampled_from([80, 2_000_000]),
-        sent_bytes=st.sampled_from([30, 2_000_000]),
+        sent_bytes=st.sampled_from([1, 2_000_000]),
     )
     def begin(self, work: int, fragment_bytes: int, sent_bytes: int) -> None:
         self.history = FakeHistory()
@@ -109,11 +109,12 @@ class WatchMachine(RuleBasedStateMachine):
         self.logs[stream].add_request(request)
         self.streams[stream].request(rpc_pb2.WatchRequest(create_request=request))
 
-    @rule(key=keys, end=ends, flags=st.integers(0, 15))
-    def create_on_all_streams(self, key: bytes, end: bytes, flags: int) -> None:
+    @rule(key=keys, end=ends, flags=st.integers(0, 15), copies=st.integers(1, 2))
+    def create_on_all_streams(self, key: bytes, end: bytes, flags: int, copies: int) -> None:
         """Only equal watches share a response, and separate draws are seldom equal."""
         for stream in range(len(self.streams)):
-            self.create(stream, key, end, None, 0, flags)
+            for _ in range(copies):
+                self.create(stream, key, end, None, 0, flags)
 
     @rule(stream=streams, watch_id=st.sampled_from([0, 1, 2, 3, 7, -4]))
     def cancel(self, stream: int, watch_id: int) -> None:
