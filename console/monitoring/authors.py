@@ -39,8 +39,7 @@ CLOCK_SKEW_MAX = timedelta(seconds=30)
 class Change:
     """The time and author of a revision. It was written between `since` and `until`; an unknown
     bound is None. `author` is a console account, or the user or address of another client; it is
-    empty if unknown. `address` is set only if the author is a certificate, which several machines
-    may share."""
+    empty if unknown. `address` is the client's address, if a member has recorded it."""
 
     since: datetime | None
     until: datetime | None
@@ -51,6 +50,11 @@ class Change:
         """Whether `author` is this change's author or its address, ignoring case."""
         names = self.author, self.author.removeprefix("cert:"), self.address
         return author.casefold() in map(str.casefold, names)
+
+    @property
+    def shown_address(self) -> str:
+        """The address if the author is a certificate, which several machines may share."""
+        return self.address if self.author.startswith("cert:") else ""
 
     @property
     def at(self) -> datetime:
@@ -173,8 +177,7 @@ def _members_changes(
     for revision, known in authors.items():
         since, until = sampled.interval(revision)
         author = known.user or known.address
-        address = known.address if author.startswith("cert:") else ""
-        changes[revision] = Change(known.at or since, known.at or until, author, address)
+        changes[revision] = Change(known.at or since, known.at or until, author, known.address)
     return changes
 
 

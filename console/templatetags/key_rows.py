@@ -44,7 +44,7 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
         text = escape(age(change.seconds_ago) if change.is_precise else change.short_text)
     if change.author:
         author = escape(change.author)
-        address = f" from {escape(change.address)}" if change.address else ""
+        address = f" from {escape(change.shown_address)}" if change.shown_address else ""
         text += f' <span class="author">by <b data-fact="author">{author}</b>{address}</span>'
     by = f", by {change.author}" if change.author else ""  # a narrow column may cut the name
     title = escape(f"{capfirst(change.time_text)}, revision {revision}{by}")

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
@@ -151,7 +152,8 @@ class WatchConsumer(LiveConsumer):
             deletes=scope.has_deletes,
             reached=position.last,
             wants=scope.change_filter.shows,
-            kept_max=ROWS_MAX,
+            # Authors are looked up later, so until then only the events' size can be limited.
+            kept_max=sys.maxsize if scope.change_filter.author else ROWS_MAX,
         )
         return feed
 
@@ -202,7 +204,7 @@ class WatchConsumer(LiveConsumer):
             pause_seconds = TICK_SECONDS
             if not self._is_paused:
                 batch = feed.take()
-                pause_seconds += SECONDS_PER_EVENT * len(batch.events)
+                pause_seconds += SECONDS_PER_EVENT * min(len(batch.events), ROWS_MAX)
                 position = position_after(position, batch)
                 if batch.has_rows:
                     if scope.change_filter.author:
@@ -218,9 +220,10 @@ class WatchConsumer(LiveConsumer):
             counts = Counts(
                 rate.update(feed.arrived),
                 feed.waiting if self._is_paused else 0,
-                ROWS_MAX,
+                feed.kept_max,
                 feed.filtered_out,
                 self._is_paused,
+                bool(scope.change_filter.author),
             )
             export = export_url(self.cluster, scope, position.since, position.last)
             current = {"chips": chips_html(feed), "counts": counts_html(counts, position, export)}

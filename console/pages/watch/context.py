@@ -106,7 +106,8 @@ def rows_html(
     by_author = AuthorFilter(cluster, change_filter.author)
     entries = by_author.select(list(entries_of(batch.events)))
     entries = [entry for entry in entries if not change_filter.changes_only_hidden_fields(entry)]
-    rows = rows_of(cluster, entries[::-1])
+    newest_first = entries[::-1]
+    rows = rows_of(cluster, newest_first[:ROWS_MAX])
     rows = [_with_arrival(row, batch, live_from) for row in rows]
     context = row_context(cluster, scope) | {
         "by_author": by_author,
@@ -118,7 +119,7 @@ def rows_html(
     while True:
         html = render_to_string("watch/_rows.html", context | {"rows": rows[:count]})
         if len(html.encode()) <= ROWS_HTML_BYTES_MAX or not count:
-            return html, [row.entry.revision for row in rows[count:]]
+            return html, [entry.revision for entry in newest_first[count:]]
         count //= 2
 
 
@@ -177,6 +178,7 @@ class Counts:
     kept: int
     filtered_out: int
     is_paused: bool
+    includes_other_authors: bool = False
 
 
 def counts_html(counts: Counts, position: Position, export: str | None) -> str:

@@ -3,7 +3,8 @@
 If events are missing, the file has a line whose field `gap` gives the reason:
 
 - "compacted": the cluster no longer has the oldest events.
-- "not exported": the export stopped early, for example at its size limit."""
+- "not exported": the export stopped early, for example at its size limit.
+- "unknown authors": the filter by author couldn't read all of the members' records."""
 
 from __future__ import annotations
 
@@ -11,22 +12,27 @@ import base64
 import heapq
 import json
 from collections.abc import Iterator
+from itertools import chain, groupby, islice
 from typing import Any
 
 from django.http import HttpResponse
 
 from console.audit_log import note_read
 from console.domain.byte_text import show
+from console.domain.history.timeline import entries_of
 from console.domain.records import Event, Key
 from console.domain.roles import Role
+from console.monitoring.authors import AuthorFilter
 from console.pages.watch.scope import label, scope_of
 from console.web.access import ConsoleRequest, allow
+from console.web.change_filter import ChangeFilter
 from console.web.errors import plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import number_of
 
 EXPORT_EVENTS_MAX = 20_000
 EXPORT_BYTES_MAX = 32 * 1024 * 1024
+REVISIONS_PER_LOOKUP = 100
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -49,9 +55,8 @@ def export(request: ConsoleRequest) -> HttpResponse:
     lines: list[bytes] = []
     size = 0
     stopped_at = 0
-    for event in merged:
-        if not scope.wants(event):
-            continue
+    by_author = AuthorFilter(request.cluster, scope.change_filter.author)
+    for event in _shown_events(filter(scope.wants, merged), scope.change_filter, by_author):
         if len(lines) >= EXPORT_EVENTS_MAX or size > EXPORT_BYTES_MAX:
             stopped_at = event.revision
             break
@@ -68,11 +73,30 @@ def export(request: ConsoleRequest) -> HttpResponse:
             lines.append(_line(gap | range_field))
     if stopped_at:
         lines.append(_line({"gap": "not exported", "from_revision": str(stopped_at)}))
+    if by_author.is_refused or by_author.unanswered:
+        lines.append(_line({"gap": "unknown authors"}))
     target = ", ".join(map(label, scope.ranges))
     note_read(request, "export changes", target, f"revisions {first} to {until}")
     name = file_name(f"watch-{request.cluster.slug}-{first}-{until}".encode())
     response = HttpResponse(b"".join(lines), content_type="application/x-ndjson")
     return as_download(response, f"{name}.ndjson")
+
+
+def _shown_events(
+    events: Iterator[Event], change_filter: ChangeFilter, by_author: AuthorFilter
+) -> Iterator[Event]:
+    """Apply the filters that judge whole revisions, as the watch page does."""
+    if not change_filter.author and not change_filter.hidden_fields:
+        yield from events
+        return
+    revisions = (list(group) for _, group in groupby(events, lambda event: event.revision))
+    while batch := list(chain.from_iterable(islice(revisions, REVISIONS_PER_LOOKUP))):
+        shown = {
+            entry.revision
+            for entry in by_author.select(list(entries_of(batch)))
+            if not change_filter.changes_only_hidden_fields(entry)
+        }
+        yield from (event for event in batch if event.revision in shown)
 
 
 def _line(record: dict[str, Any]) -> bytes:

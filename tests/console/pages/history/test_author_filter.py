@@ -8,6 +8,7 @@ import pytest
 
 from console.cluster_api import authors
 from console.domain.byte_text import show
+from console.encryption import encrypt
 from console.models import Cluster
 from kvserver.admin.fan_out import fan_out
 from kvserver.admin.history import changes, changes_service
@@ -16,6 +17,8 @@ from kvserver.errors import Code
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import revisions, select, states, text_of
+from tests.console.support.users import as_user
+from tests.support.access.clusters import FAST_HASHES, AuthAdmin
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK
 
@@ -99,3 +102,25 @@ def test_filter_asks_all_members_and_names_the_one_that_is_down(db, tmp_path) ->
         members[2].kill()
         page = filtered(browser, "history?", b"/k", ADDRESS)
         assert members[2].name in text_of(page, "[data-incomplete]")
+
+
+def test_export_of_watch_has_only_the_authors_events(as_editor, store, prefix) -> None:
+    as_editor.post("/c/one/keys/new", {"key": show(prefix + b"edited"), "value": "v"})
+    store.put(prefix + b"heartbeat", b"v")
+    [link] = select(filtered(as_editor, "watch?", prefix, "eddie"), "a[download]")
+    exported = as_editor.get(f"{link['href']}&to={store.revision()}").text
+    assert "edited" in exported and "heartbeat" not in exported
+
+
+def test_change_of_a_user_is_also_found_by_its_address(db, tmp_path) -> None:
+    with running_cluster(KEYDECK, tmp_path, flags=[FAST_HASHES]) as [member]:
+        with member.client() as client:
+            AuthAdmin(client).enable(password="pw")
+        with as_user(member, "root") as client:
+            revision = client.put("/k", "v").header.revision
+        login = {"etcd_user": "root", "etcd_password_encrypted": encrypt("pw")}
+        Cluster.objects.create(slug="one", name="one", endpoints=member.client_url, **login)
+        browser = browser_of(make_account("root"))
+        clear_sampler_cache()
+        for author in ("root", ADDRESS):
+            assert revisions(filtered(browser, "history?", b"/k", author).text) == [revision]

@@ -400,6 +400,20 @@ async def test_socket_closes_and_loses_nothing_if_the_authors_are_unreadable(
     await watch.close()
 
 
+@pytest.mark.parametrize(("author", "shown"), [("127.0.0.1", 2), ("other", 0)])
+async def test_only_the_authors_events_count_against_the_limit_of_rows(
+    server, store, prefix, monkeypatch, author: str, shown: int
+) -> None:
+    monkeypatch.setattr(consumer, "ROWS_MAX", 2)
+    monkeypatch.setattr("console.pages.watch.context.ROWS_MAX", 2)
+    written = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(3)]
+    watch = await WatchClient(await viewer(server), prefix, author=author).open(written[0])
+    await watch.until(lambda w: "3 new events" in words("<main>" + w.text))
+    assert watch.revisions == written[::-1][:shown]
+    assert ("dropped" in states(watch.text)) == bool(shown)
+    await watch.close()
+
+
 async def test_partly_dropped_revision_is_marked(server, store, prefix, monkeypatch) -> None:
     monkeypatch.setattr(consumer, "ROWS_MAX", 2)
     revision = await sync_to_async(store.put_all)({prefix + b"%d" % n: b"" for n in range(3)})
