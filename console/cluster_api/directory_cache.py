@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from console.cluster_api import auth
 from console.cluster_api.reader import Reader
-from console.domain.users.directory import Directory, EtcdRole, EtcdUser
+from console.domain.users.directory import ROOT, Directory, EtcdRole, EtcdUser
 
 CALLS_MAX = 200
 """The maximum number of etcd users and roles that are fetched for one page request."""
@@ -27,7 +27,8 @@ class Reading:
     """One pass over a cluster's users and roles. Several threads may share it.
 
     `directory` is None until all of them have been fetched, so no page can answer from a part.
-    `revision` is the result of `auth.revision` before the names were listed."""
+    `revision` is the result of `auth.revision` before the names were listed. `has_changed` says
+    whether it was different at the end, so that the directory may mix older and newer states."""
 
     def __init__(self, reader: Reader, revision: auth.Revision | None) -> None:
         self.id = secrets.token_hex(8)
@@ -35,6 +36,7 @@ class Reading:
         self.revision = revision
         self.began_at = timezone.now()
         self.directory: Directory | None = None
+        self.has_changed = False
         self._lock = threading.Lock()
         self._user_names = auth.user_names(reader)
         self._role_names = auth.role_names(reader)
@@ -54,19 +56,25 @@ class Reading:
         """Fetch up to CALLS_MAX more users and roles. Raises `ClusterError` if a call fails; the
         reading can then be continued."""
         with self._lock:
-            for _ in range(min(CALLS_MAX, self.total - self.fetched)):
-                self._fetch_next(reader)
-            if self.fetched == self.total:
+            for _ in range(CALLS_MAX):
+                if self.fetched < self.total:
+                    self._fetch_next(reader)
+            if self.fetched == self.total and self.directory is None:
+                self.has_changed = auth.revision(reader) != self.revision
                 users = tuple(user for user in self._users if user)
                 self.directory = Directory(users, tuple(role for role in self._roles if role))
 
     def _fetch_next(self, reader: Reader) -> None:
-        if len(self._users) < len(self._user_names):
-            name = self._user_names[len(self._users)]
-            self._users.append(auth.get_or_none(auth.user, reader, name))
-        else:
+        """Fetch the roles first. A role that wasn't listed is fetched after a user who has it. So a
+        user who moves from an old role to a new one keeps the permissions of one of them."""
+        if len(self._roles) < len(self._role_names):
             name = self._role_names[len(self._roles)]
             self._roles.append(auth.get_or_none(auth.role, reader, name))
+            return
+        user = auth.get_or_none(auth.user, reader, self._user_names[len(self._users)])
+        self._users.append(user)
+        if user:
+            self._role_names += sorted(set(user.roles) - {ROOT, *self._role_names})
 
 
 class DirectoryCache:
@@ -82,7 +90,7 @@ class DirectoryCache:
         If `continued_id` is the ID of an unfinished reading, that reading advances. Otherwise the
         result is as new as the cluster's auth revision. A directory that is too large for one
         request isn't fetched yet, so that the rest of the page appears at once."""
-        reading = self._unfinished(reader, continued_id) or self._current(reader)
+        reading = self.unfinished(reader, continued_id) or self._current(reader)
         with self._lock:
             self._readings.pop(reading.id, None)
             self._readings[reading.id] = reading  # the most recently used one is last
@@ -92,7 +100,8 @@ class DirectoryCache:
             reading.advance(reader)
         return reading
 
-    def _unfinished(self, reader: Reader, reading_id: str) -> Reading | None:
+    def unfinished(self, reader: Reader, reading_id: str) -> Reading | None:
+        """Return the connection's unfinished reading with this ID, if it is still cached."""
         for reading in self._of_connection(reader):
             if reading.id == reading_id and reading.directory is None:
                 return reading

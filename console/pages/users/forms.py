@@ -68,8 +68,10 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
         try:
+            if progress := unfinished_progress(request):
+                return progress
             sampler.check_leader(request.cluster)
-            return unfinished_progress(request) or view(request)
+            return view(request)
         except Denied as error:
             return refused(request, error)
         except ClusterError as error:

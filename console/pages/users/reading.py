@@ -20,7 +20,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 from django_htmx.http import reselect, retarget
 
-from console.cluster_api import Denied
+from console.cluster_api import Denied, Unreachable
 from console.cluster_api.directory_cache import Reading, directories
 from console.web.access import ConsoleRequest
 
@@ -36,10 +36,20 @@ def reading_of(request: ConsoleRequest) -> Reading:
 
 def unfinished_progress(request: ConsoleRequest) -> HttpResponse | None:
     """Return only the next progress, if htmx continues a reading and this request doesn't finish
-    it. Otherwise return None."""
-    if not request.htmx or "reading" not in request.GET or reading_of(request).directory:
+    it. Otherwise return None. If the cluster doesn't respond, the progress says so and tries again,
+    so that the rest of the page stays."""
+    if not request.htmx or "reading" not in request.GET:
         return None
-    response = render(request, "users/_reading.html", {"reading": reading_of(request)})
+    try:
+        context: dict[str, Any] = {"reading": reading_of(request)}
+    except Unreachable as error:
+        reading = directories.unfinished(request.reader, request.GET["reading"])
+        if reading is None:
+            raise
+        context = {"reading": reading, "failure": error}
+    if context["reading"].directory:
+        return None
+    response = render(request, "users/_reading.html", context)
     return reselect(retarget(response, "this"), "[data-state=reading]")
 
 

@@ -46,7 +46,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAuth:
     monkeypatch.setattr(directory_cache, "CALLS_MAX", 10)
     monkeypatch.setattr(auth, "revision", lambda reader: fake_auth.revision)
     monkeypatch.setattr(auth, "user_names", fake_auth.user_names)
-    monkeypatch.setattr(auth, "role_names", lambda reader: fake_auth.roles)
+    monkeypatch.setattr(auth, "role_names", lambda reader: list(fake_auth.roles))
     monkeypatch.setattr(auth, "get_or_none", fake_auth.get)
     return fake_auth
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from django.test import Client as Browser
 
-from console.cluster_api import auth
+from console.cluster_api import Unreachable, auth
 from tests.console.support.pages import counts, hidden, select, states, text_of, texts
-from tests.console.support.users import after_reading, url
+from tests.console.support.users import access_of, after_reading, url
 from tests.support.access.clusters import AuthAdmin
 
 CONFIRMATIONS = {
@@ -59,9 +59,32 @@ def test_reading_finishes_during_changes_and_the_next_visit_shows_them(
         auth_admin.user(f"new{number}", "vault")
         [progress] = select(page, "[data-state=reading]")
         page = admin.get(progress["hx-get"], headers={"HX-Request": "true"})
-    assert texts(page, "#holders a") == ["zoe"]
+    assert texts(page, "#holders a") == ["zoe"] and "changed-meanwhile" in states(page)
     again = after_reading(admin, admin.get(url("etcd_role", name="vault")).text)
     assert texts(again, "#holders a") == ["new0", "new1", "new2", "zoe"]
+    assert "changed-meanwhile" not in states(again)
+
+
+def test_user_who_moves_to_a_new_role_during_the_reading_keeps_its_access(
+    admin: Browser, auth_admin: AuthAdmin
+) -> None:
+    page = admin.get(url("permissions", shape="prefix", key="/secrets/"))
+    auth_admin.role("newer", (0, b"/secrets/", b"/secrets0"))
+    auth_admin.client.grant_role("zoe", "newer")
+    auth_admin.client.delete_role("vault")
+    assert access_of(after_reading(admin, page.text), "user") == {"zoe": ["allowed", "denied"]}
+
+
+def test_failed_step_keeps_the_page_and_is_repeated(admin: Browser, monkeypatch) -> None:
+    def fail(*_: object) -> None:
+        raise Unreachable("UNAVAILABLE", "no member responds", "")
+
+    [progress] = select(admin.get(url("delete_role", name="vault")), "[data-state=reading]")
+    with monkeypatch.context() as patch:
+        patch.setattr(auth, "role", fail)
+        step = admin.get(progress["hx-get"], headers={"HX-Request": "true"})
+    assert (step.status_code, states(step)) == (200, ["reading", "retrying"])
+    assert "zoe" in after_reading(admin, f"<li data-directory>{step.text}</li>").text
 
 
 @pytest.mark.parametrize("page", CONFIRMATIONS)
