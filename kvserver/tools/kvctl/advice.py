@@ -23,7 +23,8 @@ class Advice(NamedTuple):
 DENIED = "(etcdserver|auth): permission denied"  # etcd 3.4 sends both
 AUTHORS_DENIED = "etcdserver: permission denied: the authors and times of changes can't be read"
 AUTHORS_HINT = (
-    "Authors and times need the role root. To see a key's versions without them: kvctl history KEY"
+    "Authors and times need Keydeck members and the role root. "
+    "To see a key's versions without them: kvctl history KEY"
 )
 ROOT_COMMANDS = (
     "alarm", "auth", "backup", "clients", "compaction", "defrag", "downgrade", "endpoint", "member",
