@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
+from itertools import chain
+from typing import Any
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import cluster_errors
@@ -23,6 +26,7 @@ HISTORY_SECONDS = 20.0
 EVENTS_MAX = 1000
 VERSIONS_MAX = 50
 BYTES_MAX = 32 * 1024 * 1024
+PREFETCHED_BYTES = 256 * 1024
 
 
 class Scan:
@@ -48,6 +52,8 @@ class Scan:
             seconds=HISTORY_SECONDS if seconds is None else seconds,
             has_prev=True,
         )
+        self._batches = self._replay.batches()
+        self._prefetched: list[list[Any]] = []
 
     def without_prev(self) -> Scan:
         """Make this scan omit the previous version of each changed key, and return the scan.
@@ -57,10 +63,21 @@ class Scan:
         self._replay.has_prev = False
         return self
 
+    def prefetch(self) -> None:
+        """Read the first events, up to about PREFETCHED_BYTES. This may run in another thread,
+        before the iteration begins. Raises `ClusterError` if the replay fails."""
+        size_bytes = 0
+        with cluster_errors():
+            for batch in self._batches:
+                self._prefetched.append(batch)
+                size_bytes += sum(event.ByteSize() for event in batch)
+                if size_bytes > PREFETCHED_BYTES:
+                    return
+
     def __iter__(self) -> Iterator[Event]:
         read_slot.take()
-        with cluster_errors():
-            for batch in self._replay.batches():
+        with cluster_errors(), closing(self._batches):
+            for batch in chain(self._prefetched, self._batches):
                 for event in map(conversion.event, batch):
                     read_slot.count(event.size_bytes)
                     yield event

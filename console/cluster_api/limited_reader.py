@@ -11,6 +11,7 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import chain, islice
 from typing import Any
@@ -19,6 +20,7 @@ from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.events import Scan
 from console.cluster_api.identity import connection_user
 from console.cluster_api.own_access import recent_access
+from console.cluster_api.read_slots import read_slot
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History, LeaseList, read_parts
 from console.domain.users.directory import readable
@@ -30,6 +32,7 @@ from kvserver.proto import rpc_pb2
 LEASED_KEYS_MAX = 20_000
 """The number of keys that are searched for leases."""
 PAGE_KEYS = 500
+REPLAYS_AT_ONCE = 32
 
 
 def within_own_ranges(reader: Reader) -> Reader:
@@ -149,6 +152,10 @@ class _MergedScan(Scan):
         return _MergedScan([scan.without_prev() for scan in self._scans])
 
     def __iter__(self) -> Iterator[Event]:
+        # A replay mostly waits for the member to confirm its end, so let the replays wait together.
+        read_slot.take()
+        with ThreadPoolExecutor(REPLAYS_AT_ONCE) as pool:
+            list(pool.map(Scan.prefetch, self._scans))
         return iter(heapq.merge(*self._scans, key=lambda event: event.revision))
 
     def covered(self, events: tuple[Event, ...] = (), left_out: int = 0) -> History:

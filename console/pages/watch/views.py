@@ -51,11 +51,11 @@ def watch(request: ConsoleRequest) -> HttpResponse:
         "ranges_max": RANGES_MAX,
         "history_url": history_url(request.cluster, wanted),
         "kinds": KINDS,
-        "hidden": [pair for keys in scope.requested for pair in pairs_of(keys)],
+        "hidden": [pair for keys in wanted.requested for pair in pairs_of(keys)],
         "prefix_text": "",
         "change_filter": scope.change_filter,
-        "active_filters": active_filters(request.path, scope.query(), scope.filter_pairs),
-        **row_context(request.cluster, scope),
+        "active_filters": active_filters(request.path, wanted.query(), scope.filter_pairs),
+        **row_context(request.cluster, wanted),
     }
     if scope.errors:
         page["prefix_text"] = (request.GET.getlist("prefix") or [""])[-1]

@@ -19,7 +19,7 @@ progress responses instead."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from typing import Any
 
@@ -79,7 +79,7 @@ class Replay:
         self.is_complete = False
         self._has_events = False
 
-    def batches(self) -> Iterator[list[Any]]:
+    def batches(self) -> Generator[list[Any]]:
         """Yield lists of `mvccpb.Event`, oldest first. Raises `CallFailed` if no member
         responds."""
         if self._until <= 1 or self.first_revision > self._until:

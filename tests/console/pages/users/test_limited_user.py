@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
+from threading import Barrier
 
 import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
 from console.cluster_api import NoLeader, Reader, own_access
+from console.cluster_api.events import Scan
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.encryption import encrypt
@@ -23,7 +25,7 @@ from kvserver.client.key_ranges import prefix_end
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import select, states, text_of, texts
 from tests.console.support.previews import apply, ask, effect, press, upload
-from tests.console.support.store import Store
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.console.support.users import as_user, url
 
 pytestmark = pytest.mark.integration
@@ -168,6 +170,26 @@ def test_watch_of_a_parent_folder_names_the_ranges_that_it_omits(team: Member, r
     assert texts(page, "#omitted-ranges[data-incomplete] a") == [key.decode() for key in keys[-2:]]
     last = bea.get(select(page, "#omitted-ranges[data-incomplete] a")[-1]["href"])
     assert len(select(last, ".events > li")) == 1 and not select(last, "#omitted-ranges")
+    assert [one["value"] for one in select(page, "main form [type=hidden][name=prefix]")] == ["/t/"]
+
+
+def test_history_replays_its_ranges_at_the_same_time(
+    team: Member, root: Store, monkeypatch
+) -> None:
+    keys = [b"/t/a", b"/t/c", b"/t/e"]
+    bea = team(*((READ, key, b"") for key in keys))
+    for key in keys:
+        root.put(key, b"v")
+    all_have_begun = Barrier(len(keys), timeout=CALL_SECONDS_MAX)
+    prefetch = Scan.prefetch
+
+    def prefetch_together(scan: Scan) -> None:
+        all_have_begun.wait()
+        prefetch(scan)
+
+    monkeypatch.setattr(Scan, "prefetch", prefetch_together)
+    page = bea.get(url("history", since=str(root.put(b"/other", b"v") - len(keys))))
+    assert len(select(page, ".timeline > li")) == len(keys)
 
 
 DEVELOPER = ((READ, b"/s/", b"/s0"), (READ_WRITE, b"/s/dev/", b"/s/dev0"))
