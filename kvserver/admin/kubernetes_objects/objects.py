@@ -22,7 +22,7 @@ from kvserver.admin.kubernetes_objects.errors import ObjectError, limited_nestin
 from kvserver.admin.kubernetes_objects.json_text import Json, compact, parse
 from kvserver.admin.kubernetes_objects.read_fields import last_values, read_extent, read_fields
 from kvserver.admin.kubernetes_objects.table import table
-from kvserver.admin.kubernetes_objects.unknown import NAME, read_unknown, write_unknown
+from kvserver.admin.kubernetes_objects.unknown import NAME, read_unknown, write_unknown_message
 from kvserver.wire.fields import BYTES, write_field
 
 MAGIC: Final = b"k8s\0"
@@ -113,12 +113,14 @@ def encode(content: Mapping[str, Json]) -> bytes:
 def _is_unknown_protobuf(version: str, content: Mapping[str, Json]) -> bool:
     """Whether `decode` made this object of an unknown kind from protobuf, so that its fields have
     numbers instead of names. An apiserver would ignore such fields in JSON. Raises ObjectError if
-    the object could also be a custom resource."""
+    neither protobuf nor JSON is certain to be right."""
     group, _, _ = version.rpartition("/")
     names = content.keys() - {"apiVersion", "kind", "metadata"}
     numbered = set(filter(NAME.fullmatch, names))
     if not names:
         return any(resource.group == group for resource in table().resources)
+    if "." not in group and not numbered:  # the group of a custom resource has a dot
+        raise ObjectError(f"unknown kind {content['kind']} of {version}; check their spelling")
     if "." not in group or group.endswith(".k8s.io"):
         return bool(numbered)
     if numbered == names:
@@ -133,8 +135,8 @@ def _write_unknown_kind(version: str, kind: str, content: Mapping[str, Json]) ->
     if "field1" not in content:
         return table().kind(version, kind).write(content)
     # The first field wasn't metadata.
-    names = [name for name in content if name not in ("apiVersion", "kind")]
-    return b"".join(write_unknown(name, content[name]) for name in names)
+    names = content.keys() - {"apiVersion", "kind"}
+    return write_unknown_message({name: content[name] for name in names})
 
 
 def _read_protobuf(data: bytes) -> dict[str, Json]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvserver.admin.kubernetes_objects.codecs import write_base64
@@ -58,9 +58,16 @@ def _read_bytes(value: bytes, depth: int) -> Json:
         message = read_unknown(read_fields(value), depth + 1) if depth < DEPTH_MAX else {}
     except ObjectError:
         message = {}
-    if message and b"".join(write_unknown(name, message[name]) for name in message) == value:
+    if message and write_unknown_message(message) == value:
         return message
     return text if is_text else {"base64": base64.b64encode(value).decode()}
+
+
+def write_unknown_message(fields: Mapping[str, Json]) -> bytes:
+    """Encode fields named `field<number>` in the order of their numbers. YAML sorts `field10`
+    before `field2`. Raises ObjectError like `write_unknown`."""
+    names = sorted(fields, key=lambda name: (len(name), name))
+    return b"".join(write_unknown(name, fields[name]) for name in names)
 
 
 def write_unknown(name: str, value: Json) -> bytes:
@@ -92,6 +99,5 @@ def _write(number: int, value: Json) -> bytes:
         case {"fixed64": int(bits), **rest} if not rest and 0 <= bits < 2**64:
             return write_field(number, FIXED64, bits)
         case dict():
-            inner = b"".join(write_unknown(name, value[name]) for name in value)
-            return write_field(number, BYTES, inner)
+            return write_field(number, BYTES, write_unknown_message(value))
     raise ObjectError("a list must not contain another list")

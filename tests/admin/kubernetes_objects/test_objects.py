@@ -168,6 +168,7 @@ SPEC = write_field(2, BYTES, write_field(1, BYTES, b"training"))
         (b"scheduling.k8s.io/v9", METADATA + SPEC),
         (b"newer.k8s.io/v1", METADATA + SPEC),
         (b"v1", METADATA),
+        (b"v1", METADATA + write_field(2, BYTES, b"\x10\x01\x50\x01")),  # fields 2 and 10
         (b"apps/v1", b"\x08\x07" + SPEC),  # the first field isn't metadata
     ],
 )
@@ -182,6 +183,12 @@ def test_unknown_built_in_kind_is_encoded_unchanged(version: bytes, body: bytes)
 def test_unknown_kind_is_refused_if_an_apiserver_might_ignore_fields(version, added) -> None:
     with pytest.raises(ObjectError):
         encode(decode(stored(version, METADATA + SPEC)) | added)
+
+
+@pytest.mark.parametrize("typo", [{"kind": "pod"}, {"apiVersion": "v11"}])
+def test_mistyped_built_in_kind_is_refused(typo: Json) -> None:
+    with pytest.raises(ObjectError, match="unknown kind"):
+        encode(POD | {"spec": {}} | typo)
 
 
 @pytest.mark.parametrize(
