@@ -120,7 +120,7 @@ def _show_roles(page: Page, directory: Path) -> None:
     expect_state(page, "auth-on")
     page.locator("nav.tabs").get_by_role("link", name="Roles").click()
     expect(page.get_by_role("region", name="Roles", exact=True)).to_contain_text("patroni")
-    _save(page, directory / "console-roles.png")
+    _save(page, directory / "console-roles.png", height=590)
 
 
 def _show_watch(page: Page, directory: Path) -> None:
