@@ -27,8 +27,9 @@ class Reading:
     """One pass over a cluster's users and roles. Several threads may share it.
 
     `directory` is None until all of them have been fetched, so no page can answer from a part.
-    `revision` is the result of `auth.revision` before the names were listed. `has_changed` says
-    whether it was different at the end, so that the directory may mix older and newer states."""
+    `revision` is the result of `auth.revision` before the names were listed. `is_consistent` says
+    whether it is known to have been the same at the end. Otherwise the directory may mix older and
+    newer states."""
 
     def __init__(self, reader: Reader, revision: auth.Revision | None) -> None:
         self.id = secrets.token_hex(8)
@@ -36,7 +37,7 @@ class Reading:
         self.revision = revision
         self.began_at = timezone.now()
         self.directory: Directory | None = None
-        self.has_changed = False
+        self.is_consistent = False
         self._lock = threading.Lock()
         self._user_names = auth.user_names(reader)
         self._role_names = auth.role_names(reader)
@@ -52,6 +53,11 @@ class Reading:
     def fetched(self) -> int:
         return len(self._users) + len(self._roles)
 
+    def is_at(self, revision: auth.Revision | None) -> bool:
+        """Whether nothing has changed between the start of this reading and `revision`. Without an
+        auth revision, that is never known."""
+        return revision is not None and revision == self.revision
+
     def advance(self, reader: Reader) -> None:
         """Fetch up to CALLS_MAX more users and roles. Raises `ClusterError` if a call fails; the
         reading can then be continued."""
@@ -60,7 +66,7 @@ class Reading:
                 if self.fetched < self.total:
                     self._fetch_next(reader)
             if self.fetched == self.total and self.directory is None:
-                self.has_changed = auth.revision(reader) != self.revision
+                self.is_consistent = self.is_at(auth.revision(reader))
                 users = tuple(user for user in self._users if user)
                 self.directory = Directory(users, tuple(role for role in self._roles if role))
 
@@ -110,7 +116,7 @@ class DirectoryCache:
     def _current(self, reader: Reader) -> Reading:
         revision = auth.revision(reader)
         for reading in self._of_connection(reader):
-            if revision is not None and reading.revision == revision:
+            if reading.is_at(revision):
                 return reading
         return Reading(reader, revision)
 

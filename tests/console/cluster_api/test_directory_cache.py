@@ -91,7 +91,7 @@ def test_reading_finishes_although_users_change_and_other_visits_begin(
         assert directories.read(READER) is not reading
         assert directories.read(READER, reading.id) is reading
     assert reading.directory is not None
-    assert len(reading.directory.users) == 22
+    assert len(reading.directory.users) == 22 and not reading.is_consistent
 
 
 @pytest.mark.parametrize("revision", [auth.Revision(8, True), auth.Revision(7, False), None])
