@@ -81,7 +81,10 @@ def count_changes(
 def _replay(reader: Reader, keys: KeyRange, start: int, until: int) -> Iterator[Event]:
     scan = reader.scan(keys, start=start, until=until).without_prev()
     yield from scan
-    if not scan.covered().is_complete:
+    covered = scan.covered()
+    if covered.compacted:  # the replay has skipped these revisions, or some of its ranges have
+        raise Compacted("OUT_OF_RANGE", f"revision {covered.compacted} has just been compacted", "")
+    if not covered.is_complete:
         raise WindowTooLarge
 
 
