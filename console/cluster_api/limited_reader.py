@@ -37,13 +37,18 @@ REPLAYS_AT_ONCE = 32
 
 def within_own_ranges(reader: Reader) -> Reader:
     """Return a `LimitedReader` if the connection's user may read some keys, but not all. Otherwise,
-    return `reader`."""
+    return `reader`; also if the permissions can't be read, so that the view reports the error."""
+    try:
+        return limited_if_needed(reader)
+    except ClusterError:
+        return reader
+
+
+def limited_if_needed(reader: Reader) -> Reader:
+    """Like `within_own_ranges`, but raises `ClusterError` if the permissions can't be read."""
     if not connection_user(reader.cluster):
         return reader
-    try:
-        access = recent_access(reader)
-    except ClusterError:
-        return reader  # the view reports the error
+    access = recent_access(reader)
     spans = readable(access.roles)
     if access.has_full_access or not spans or spans[0].covers(Span(FROM_NUL, None)):
         return reader

@@ -24,6 +24,7 @@ from django.http import HttpRequest, QueryDict
 from console.audit_log import reveal
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.feed import EventBatch, Feed
+from console.cluster_api.limited_reader import limited_if_needed
 from console.domain.history.cursors import Position, unpack
 from console.domain.values import masking
 from console.pages.watch.context import (
@@ -106,6 +107,12 @@ class WatchConsumer(LiveConsumer):
         account = await database_sync_to_async(account_of)(self.session_key)
         if account is None:
             await self.close(CLOSE_SIGN_IN)
+            return
+        find_reader = database_sync_to_async(limited_if_needed, thread_sensitive=False)
+        try:
+            scope = scope.cut(await find_reader(Reader(self.cluster)))
+        except ClusterError:
+            await self.close(CLOSE_UNAVAILABLE)
             return
         range_count = len(scope.ranges)
         ranges_open = WatchConsumer.ranges_open

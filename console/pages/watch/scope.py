@@ -12,13 +12,14 @@ An invalid parameter is ignored, and described in `Scope.errors`."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
 from typing import TypeVar
 
 from django.http import QueryDict
 
+from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.domain.history.cursors import union
 from console.domain.paging import EVERYTHING
@@ -39,23 +40,43 @@ class Scope:
     """The ranges and filters of a watch.
 
     Empty `requested` means all keys. `errors` describes the invalid parameters, which were ignored.
+    `readable` has the parts of the requested ranges that the etcd user may read, after `cut`. URLs
+    never contain these parts, so every link keeps what the user asked for.
     """
 
     requested: tuple[KeyRange, ...] = ()
     kind: str = "all"
     change_filter: ChangeFilter = field(default_factory=ChangeFilter)
     errors: tuple[str, ...] = ()
+    readable: tuple[KeyRange, ...] = ()
+
+    def cut(self, reader: Reader) -> Scope:
+        """Cut the ranges down to their readable parts. A range without any is kept, to be shown as
+        denied."""
+        return replace(
+            self, readable=tuple(one for keys in self.wanted for one in reader.parts(keys))
+        )
 
     @property
     def only_key(self) -> bytes:
         """The watched key if it is the only one, otherwise empty."""
-        key = self.ranges[0].start
-        return key if self.ranges == (one_key(key),) else b""
+        key = self.wanted[0].start
+        return key if self.wanted == (one_key(key),) else b""
+
+    @property
+    def wanted(self) -> tuple[KeyRange, ...]:
+        """The requested ranges, merged so that they don't overlap."""
+        return union(self.requested or (EVERYTHING,))
 
     @property
     def ranges(self) -> tuple[KeyRange, ...]:
-        """The requested ranges, merged so that they don't overlap."""
-        return union(self.requested or (EVERYTHING,))
+        """The ranges that are watched."""
+        return self.readable[:RANGES_MAX] or self.wanted
+
+    @property
+    def omitted(self) -> tuple[KeyRange, ...]:
+        """The readable parts that aren't watched, because there are too many."""
+        return self.readable[RANGES_MAX:]
 
     @property
     def has_puts(self) -> bool:

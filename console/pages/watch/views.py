@@ -5,7 +5,6 @@ WebSocket (consumer.py) then adds new events as they happen."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from django.http import HttpResponse
@@ -39,23 +38,22 @@ PAGE_REVISIONS = 5000
 def watch(request: ConsoleRequest) -> HttpResponse:
     """Show the recent events. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
-    wanted = scope_of(request.GET)
-    scope, omitted = _readable_scope(request.reader, wanted)
+    scope = scope_of(request.GET).cut(request.reader)
     page: dict[str, Any] = {
         **page_context("watch"),
         "scope": scope,
         "omitted": [
             (label(keys), pairs_url(request.path, pairs_of(keys) + scope.filter_pairs))
-            for keys in omitted
+            for keys in scope.omitted
         ],
         "ranges_max": RANGES_MAX,
-        "history_url": history_url(request.cluster, wanted),
+        "history_url": history_url(request.cluster, scope),
         "kinds": KINDS,
-        "hidden": [pair for keys in wanted.requested for pair in pairs_of(keys)],
+        "hidden": [pair for keys in scope.requested for pair in pairs_of(keys)],
         "prefix_text": "",
         "change_filter": scope.change_filter,
-        "active_filters": active_filters(request.path, wanted.query(), scope.filter_pairs),
-        **row_context(request.cluster, wanted),
+        "active_filters": active_filters(request.path, scope.query(), scope.filter_pairs),
+        **row_context(request.cluster, scope),
     }
     if scope.errors:
         page["prefix_text"] = (request.GET.getlist("prefix") or [""])[-1]
@@ -70,18 +68,6 @@ def watch(request: ConsoleRequest) -> HttpResponse:
             return render(request, "watch/page.html", page, status=403)
         page |= _events_context(request, scope, readable)
     return render(request, "watch/page.html", page, status=400 if scope.errors else 200)
-
-
-def _readable_scope(reader: Reader, scope: Scope) -> tuple[Scope, list[KeyRange]]:
-    """Cut the ranges down to their readable parts. Return the scope with the first RANGES_MAX
-    parts, and the other parts. A range without readable parts is kept, to be shown as denied."""
-    if scope.errors and not scope.requested:
-        return scope, []
-    ranges = scope.requested or (EVERYTHING,)
-    parts = list(dict.fromkeys(part for keys in ranges for part in reader.parts(keys)))
-    if parts == list(ranges):
-        return scope, []
-    return replace(scope, requested=tuple(parts[:RANGES_MAX])), parts[RANGES_MAX:]
 
 
 def _denied_ranges(reader: Reader, scope: Scope) -> dict[KeyRange, str]:

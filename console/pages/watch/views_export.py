@@ -40,7 +40,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
     """Export the events from revision `from` to revision `to`, which are query parameters.
 
     The file also has the events that didn't fit on the watch page."""
-    scope = scope_of(request.GET)
+    scope = scope_of(request.GET).cut(request.reader)
     first = number_of(request.GET.get("from", ""))
     last = number_of(request.GET.get("to", ""))
     if scope.errors:

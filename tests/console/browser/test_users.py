@@ -234,6 +234,15 @@ def as_rita(tab: Visit, three: list[ServerProcess]) -> None:
     expect(page.locator("[data-state=own-ranges]")).to_contain_text("under /pub/")
     expect(page.locator("#tree")).not_to_contain_text("permission denied")
     tab.assert_accessible()
+    sidebar(page, "Watch")
+    expect(page.locator("#watch-chips")).to_have_text("live")
+    with client(three, "root") as root:
+        root.put("/private", "v")
+        root.put("/pub/live", "v")
+    newest = page.locator("#watch-rows > li").first
+    expect(newest).to_contain_text("/pub/live")
+    hide = newest.get_by_role("link", name="Hide key")
+    expect(hide).to_have_attribute("href", "/c/ours/watch?hide=/pub/live")  # still all keys
     sidebar(page, "Access")
     expect(page.locator(".reach")).to_contain_text("under /pub/")
     tab.assert_accessible()

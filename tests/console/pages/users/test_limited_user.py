@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from threading import Barrier
 
 import pytest
@@ -21,6 +22,7 @@ from console.models import Cluster, Job
 from console.monitoring.sampler import sampler
 from console.pages.watch.scope import RANGES_MAX
 from kvserver.admin.batches import OPS_MAX
+from kvserver.client import Compacted
 from kvserver.client.key_ranges import prefix_end
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import select, states, text_of, texts
@@ -171,6 +173,24 @@ def test_watch_of_a_parent_folder_names_the_ranges_that_it_omits(team: Member, r
     last = bea.get(select(page, "#omitted-ranges[data-incomplete] a")[-1]["href"])
     assert len(select(last, ".events > li")) == 1 and not select(last, "#omitted-ranges")
     assert [one["value"] for one in select(page, "main form [type=hidden][name=prefix]")] == ["/t/"]
+    assert select(page, "[ws-connect]")[0]["ws-connect"].endswith("?prefix=/t/")
+
+
+def test_compaction_during_a_replay_is_an_error(team: Member, root: Store, monkeypatch) -> None:
+    bea = team((READ, b"/t/a", b""), (READ, b"/t/c", b""))
+    root.put(b"/t/a", b"v")
+    root.delete(b"/t/a")
+    newest = root.put(b"/t/c", b"v")
+    prefetch = Scan.prefetch
+
+    def compact_first(scan: Scan) -> None:
+        with suppress(Compacted):  # the other range was first
+            root.client.compact(newest, physical=True)
+        prefetch(scan)
+
+    monkeypatch.setattr(Scan, "prefetch", compact_first)
+    page = bea.get(url("history", show="deleted"))
+    assert page.status_code == 410 and "no-deleted-keys" not in states(page)
 
 
 def test_history_replays_its_ranges_at_the_same_time(
