@@ -56,8 +56,9 @@ def create_company(client: Client, options: argparse.Namespace) -> None:
         client.add_user(user, None)
         client.grant_role(user, f"team-{number % options.roles}")
         client.grant_role(user, f"team-{number // 7 % options.roles}")
-        if number < options.holders:
-            client.grant_role(user, "auditor")
+    # This comes last, because etcd indexes every user's permissions again after each change.
+    for number in range(min(options.holders, options.users)):
+        client.grant_role(f"user-{number}", "auditor")
 
 
 def open_page(console: ServeProcess, admin: AdminSession, path: str) -> list[float]:
