@@ -17,15 +17,14 @@ from typing import Final
 import google_crc32c
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.read_fields import read_extent
 from kvserver.limits import INFLATED_BYTES_MAX
-from kvserver.wire.varint import read_varint
 
 FRAME_MAGIC: Final = b"\0k8s"
 PLAIN: Final = 0
 DEFLATE: Final = 1
 CHECKSUM_START: Final = 5
 HEADER_BYTES: Final = 9
-VARINT_BYTES_MAX: Final = 10
 
 
 def is_intact_frame(value: bytes) -> bool:
@@ -49,14 +48,15 @@ def decompress(value: bytes) -> bytes:
     if algorithm != DEFLATE:
         raise ObjectError(f"the value is compressed with the unknown algorithm {algorithm}")
     try:
-        size, start = read_varint(value[: HEADER_BYTES + VARINT_BYTES_MAX], HEADER_BYTES)
+        # The size is encoded like that of a protobuf field whose tag is the header's last byte.
+        start, plain_end = read_extent(value, HEADER_BYTES - 1)
         content = zlib.decompressobj(-zlib.MAX_WBITS).decompress(
             value[start:], INFLATED_BYTES_MAX + 1
         )
-    except (IndexError, zlib.error):
+    except (ObjectError, zlib.error):
         raise ObjectError("the compressed value is malformed") from None
     if len(content) > INFLATED_BYTES_MAX:
         raise ObjectError(f"the compressed value expands to more than {INFLATED_BYTES_MAX} bytes")
-    if len(content) != size:
+    if len(content) != plain_end - start:
         raise ObjectError("the compressed value is malformed")
     return content
