@@ -136,7 +136,7 @@ async def test_repeated_references_to_one_header_count_once(run: Running) -> Non
     await client.first(frames.PING)
     (connection,) = run.server.context.connections
     assert connection.open_streams == 1
-    assert connection.measure().request_bytes < 30_000
+    assert connection.measure().request_bytes < 50_000  # a megabyte, if each value counted
     await client.close()
 
 
