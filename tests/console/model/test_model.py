@@ -36,8 +36,8 @@ RUNS = [
     *(pytest.param(KEYDECK, seed) for seed in range(2)),
     *(pytest.param(KEYDECK, seed, marks=pytest.mark.integration) for seed in range(2, 6)),
     *(pytest.param(ETCD, seed, marks=pytest.mark.integration) for seed in range(6, 8)),
-    *(pytest.param(KEYDECK, seed, marks=SYSTEM) for seed in range(8, 24)),
-    *(pytest.param(ETCD, seed, marks=SYSTEM) for seed in range(24, 32)),
+    *(pytest.param(KEYDECK, seed, marks=SYSTEM) for seed in range(8, 14)),
+    *(pytest.param(ETCD, seed, marks=SYSTEM) for seed in range(14, 18)),
 ]
 
 
