@@ -9,7 +9,7 @@ from console.cluster_api import Denied
 from console.cluster_api.own_access import own_access as access_of
 from console.cluster_api.own_access import recent_access
 from console.domain.roles import Role
-from console.domain.users.directory import range_access, ranges_by_right, readable
+from console.domain.users.directory import range_access, ranges_by_right
 from console.domain.users.spans import span_of
 from console.pages.keys.context import key_tab_context
 from console.pages.users.forms import ctl, range_access_context, users_context, with_error_pages
@@ -33,7 +33,6 @@ def own_access(request: ConsoleRequest) -> HttpResponse:
     context = users_context(request, "own_access") | {
         "access": access,
         "reach": ranges_by_right(list(access.roles)),
-        "roots": readable(access.roles),
         "command": command,
     }
     return render(request, "users/own.html", context)
