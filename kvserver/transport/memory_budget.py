@@ -123,8 +123,9 @@ class MemoryBudget:
         self._limits = limits
         self._connections = connections
         self._log = log
-        self._growth_bytes = 0
         self._growth_bytes_max = min(2 * eighth, limits.memory_ceiling_bytes // 8)
+        self._growth_bytes_left = self._growth_bytes_max
+        """How much the connections may grow until they are measured again."""
         self.is_measurement_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._measured_at = self._clock()
@@ -145,8 +146,8 @@ class MemoryBudget:
     def record_growth(self, size: int) -> None:
         """Record that a connection may hold `size` more bytes than before. After enough growth,
         schedule a measurement of all connections."""
-        self._growth_bytes += size
-        if self._growth_bytes > self._growth_bytes_max and not self.is_measurement_due:
+        self._growth_bytes_left -= size
+        if self._growth_bytes_left < 0 and not self.is_measurement_due:
             self.is_measurement_due = True
             # Measure later, because a measurement may close the caller's connection.
             self._loop.call_soon(self._measure)
@@ -166,13 +167,15 @@ class MemoryBudget:
             self._timer.cancel()
             self._timer = None
         self.is_measurement_due = False
-        self._growth_bytes = 0
         usages = {connection: connection.measure() for connection in self._connections()}
         self._update_accounts(usages)
         for share in self.shares:
             self._report_shortage(share, usages, began)
         self._close_stalled(usages, began)
-        self._enforce_ceiling(usages)
+        room_bytes = self._limits.memory_ceiling_bytes - self._enforce_ceiling(usages)
+        # Near the ceiling, measure sooner, but not after every request.
+        growth_bytes = max(room_bytes, self._growth_bytes_max // 8)
+        self._growth_bytes_left = min(growth_bytes, self._growth_bytes_max)
         self._measured_at = self._clock()
         self._poll_seconds = max(POLL_SECONDS, POLL_FACTOR * (self._measured_at - began))
         if any(share.waiting for share in self.shares):
@@ -253,8 +256,9 @@ class MemoryBudget:
             self.closed_total["stalled"] += 1
             self._close(largest, STALLED, largest_bytes)
 
-    def _enforce_ceiling(self, usages: dict[MeasuredConnection, Usage]) -> None:
-        """Close connections if together they hold more memory than the ceiling.
+    def _enforce_ceiling(self, usages: dict[MeasuredConnection, Usage]) -> int:
+        """Close connections if together they hold more memory than the ceiling. Return the number
+        of bytes that the remaining connections hold.
 
         Anonymous connections are closed first. Among equally trusted connections, the host that
         holds the most memory comes first, beginning with its largest connection."""
@@ -263,16 +267,17 @@ class MemoryBudget:
             connection: _total_bytes(connection.remote, usage)
             for connection, usage in usages.items()
         }
-        if sum(sizes.values()) <= ceiling_bytes:
-            return
+        total = sum(sizes.values())
+        if total <= ceiling_bytes:
+            return total
         # A single response may have any size, even above the ceiling. Leave the largest response
         # out of the total, so that it doesn't cause connections to be closed.
         outputs = {connection: _largest_bytes(connection.remote) for connection in usages}
         exempt = max(outputs, key=lambda connection: outputs[connection])
         sizes[exempt] -= outputs[exempt]
-        total = sum(sizes.values())
+        total -= outputs[exempt]
         if total <= ceiling_bytes:
-            return
+            return total
         by_host: Counter[str] = Counter()
         for connection, size in sizes.items():
             by_host[connection.remote.host] += size
@@ -290,6 +295,7 @@ class MemoryBudget:
             total -= sizes[connection]
             self.closed_total["flood"] += 1
             self._close(connection, FLOODED, sizes[connection])
+        return total
 
     def _close(self, connection: MeasuredConnection, message: str, size: int) -> None:
         fields = {"remote-addr": connection.remote.address, "bytes": size}

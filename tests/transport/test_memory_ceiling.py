@@ -59,7 +59,7 @@ HOLDING: dict[str, Callable[[], bytes]] = {
     "decompressed requests": lambda: calls(1, "Never", BOMB, GZIP, end=1),
     "unread messages": lambda: calls(20, "Silent", message(PART)),
     "unread responses": lambda: calls(10, "Source", message(b"go")),
-    "HTTP/1 headers": lambda: b"GET / HTTP/1.1\r\n" + b"a:b\r\n" * 1500,
+    "HTTP/1 headers": lambda: b"GET / HTTP/1.1\r\n" + b"a:b\r\n" * 1100,
     "HTTP/1 header value": lambda: b"GET / HTTP/1.1\r\na:" + b"b" * 400_000,
     "HTTP/1 body": lambda: b"POST / HTTP/1.1\r\nContent-Length: 500000\r\n\r\n" + PART * 25,
     "WebSocket frame": lambda: WEBSOCKET + b"\x82\xff" + (500_000).to_bytes(8) + PART * 25,
@@ -83,6 +83,28 @@ async def test_connections_above_the_limit_are_closed_and_others_are_served(
     assert (await modest.answered(1))["grpc-status"] == "0"
     for client in (modest, *holders):
         await client.close()
+
+
+async def test_connections_near_the_limit_are_measured_before_they_grow_far_beyond_it() -> None:
+    usages = {"a:1": Usage(980_000)}
+    budget, closed = budget_of(usages)
+    budget.record_growth(980_000)
+    await asyncio.sleep(0)
+    assert closed == []
+    usages["a:1"] = Usage(1_000_000)
+    budget.record_growth(20_000)
+    await asyncio.sleep(0)
+    assert closed == ["a:1"]
+
+
+async def test_headers_that_an_http1_handler_may_copy_cause_a_measurement(run: Running) -> None:
+    client = await RawClient.connect(run.port, b"POST /upload HTTP/1.1\r\n" + b"a:b\r\n" * 2000)
+    connections = run.server.context.connections
+    await run.until(lambda: any(c.measure().request_bytes > 500_000 for c in connections))
+    assert run.log == []
+    client.send(b"Content-Length: 1\r\n\r\n")
+    await run.until(lambda: run.log)
+    await client.close()
 
 
 @pytest.mark.parametrize("method", ["Echo", "Silent"])
@@ -140,8 +162,8 @@ async def test_repeated_references_to_one_header_count_once(run: Running) -> Non
     await client.close()
 
 
-async def closed_among(usages: dict[str, Usage]) -> list[str]:
-    """Return the addresses of the connections that the limit closes."""
+def budget_of(usages: dict[str, Usage]) -> tuple[MemoryBudget, list[str]]:
+    """Return a budget for connections with these addresses, and a list of those that it closes."""
     closed: list[str] = []
 
     class Connection(SimpleNamespace):
@@ -161,7 +183,13 @@ async def closed_among(usages: dict[str, Usage]) -> list[str]:
     ]
     loop = asyncio.get_running_loop()
     queue = Scheduler(loop, loop.time).requests
-    MemoryBudget(queue, LIMITS, lambda: connections, lambda *_: None).record_growth(10**9)
+    return MemoryBudget(queue, LIMITS, lambda: connections, lambda *_: None), closed
+
+
+async def closed_among(usages: dict[str, Usage]) -> list[str]:
+    """Return the addresses of the connections that the limit closes."""
+    budget, closed = budget_of(usages)
+    budget.record_growth(10**9)
     await asyncio.sleep(0)
     return closed
 

@@ -37,8 +37,8 @@ from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES
 
 WEBSOCKET_MODULE = "kvserver.transport.http1.websocket"
-FIELD_BYTES = 256
-"""The memory of a parsed header, without its text."""
+FIELD_BYTES = 352
+"""The memory of a parsed header, without its text. It was measured in a member's process."""
 OPTIONS_MAX = 32
 """Maximum number of options that are read from a `Connection` header."""
 QueueItem = tuple[HttpRequest | HttpResponse, bool]
@@ -393,7 +393,9 @@ class Http1Connection(asyncio.Protocol):
             self._idle_timer.cancel()
             self._idle_timer = None
         self._queue.append((item, keep_alive))
-        self._unanswered_sizes.append(self._request_bytes())
+        size = self._request_bytes()
+        self._unanswered_sizes.append(size)
+        self.context.memory.record_growth(size)  # the handler copies the headers and the body
         if self._task is None:
             self._task = self.context.loop.create_task(self._answer_queued())
 

@@ -167,6 +167,8 @@ EMOJI = "\N{GRINNING FACE}".encode()
 """A decoded string with this character takes four bytes for each of its characters."""
 DISTINCT_HEADERS = b"".join(hpack_encoder.field(b"%03x" % number, EMOJI) for number in range(1500))
 WIDE_HEADER = hpack_encoder.field(b"x", b"v" * 16_000 + EMOJI)
+METADATA = ("Content-Length: 3", *(f"Grpc-Metadata-{number}: ab" for number in range(2750)))
+"""Headers that the gateway copies, for a body that is never finished."""
 MANY_VALUES = b'{"compare":[' + b"{}," * (VALUES_PER_TXN_OP * TXN_OPS_MAX // 2 - 2) + b"{}]}"
 ONE, ANY = {"user": "anonymous"}, {"user": "anonymous", "fills_limit": True}
 
@@ -219,6 +221,7 @@ CASES = [
     ),
     sent("/v3/kv/put", "unfinished, on many connections", unfinished("/v3/kv/put"), 150, **ANY),
     sent("/raft", "unfinished, on many connections", unfinished("/raft"), 150, **ANY),
+    sent("/v3/watch", "distinct headers", http("POST", "/v3/watch", b"{}", *METADATA), 600, **ANY),
     sent("/v3/kv/txn", "many values", http("POST", "/v3/kv/txn", MANY_VALUES), 20),
     sent("/v3/watch", "many objects", http("POST", "/v3/watch", b"{}" * 5000), 2),
     sent("/v3/watch", "many strings", http("POST", "/v3/watch", b"{" + b'""' * 500_000), **ONE),
