@@ -115,6 +115,10 @@ class Container:
                 stderr=log,
             )
         wait_until(self._has_booted, 120, f"the boot of {self.name}")
+        # A boot can take less than a second. An ARP lookup that began before it would still fail,
+        # and so would each new connection that waits for that lookup.
+        for other in self._site.machines.values():
+            _run(f"ip -n {other._network} neighbour flush to 10.0.0.{self._number}")
 
     @property
     def _cgroups(self) -> list[Path]:
