@@ -25,6 +25,7 @@ from console.cluster_api import (
 from console.domain.byte_size import bytesize
 from console.domain.maintenance.plan import (
     Sizes,
+    must_hand_over,
     next_to_defragment,
     problems,
     revision_text,
@@ -190,7 +191,7 @@ class FreeSpace(Worker):
         return f"Removed the history before revision {revision_text(revision)}."
 
     def _defragment_members(self) -> None:
-        may_move_leader = len(self._members) > 1
+        former_leaders: set[int] = set()
         while waiting := [step for step in self._members if step["state"] != "done"]:
             health = self._wait_until_healthy(waiting[0])
             row = next_to_defragment(health, {int(step["id"], 16) for step in waiting})
@@ -199,13 +200,16 @@ class FreeSpace(Worker):
                     "The members that the job still had to defragment are no longer in the cluster."
                 )
             step = next(step for step in waiting if step["id"] == row.member.hex_id)
-            # Keydeck keeps serving while it is defragmented, so it can stay the leader.
-            hands_over = may_move_leader and row.is_leader and not row.member.runs_keydeck
-            target = successor(health, row.member) if hands_over else None
+            target = successor(health, row.member) if must_hand_over(row) else None
             if target is None:
                 self._defragment(step, row.member)
+            elif row.member.id in former_leaders:
+                raise Stopped(
+                    f"{row.member.label} is the leader again, so it wasn't defragmented. "
+                    "Run the job again when the leader has stopped changing."
+                )
             else:  # the next round waits until all members know the new leader
-                may_move_leader = False
+                former_leaders.add(row.member.id)
                 self._transfer_leadership(step, row.member, target)
 
     def _wait_until_healthy(self, step: JobStep) -> Health:

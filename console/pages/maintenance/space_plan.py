@@ -18,7 +18,15 @@ from django.http import HttpRequest
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied
-from console.domain.maintenance.plan import Sizes, in_order, problems, revision_text, stops_writes
+from console.domain.maintenance.plan import (
+    Sizes,
+    in_order,
+    must_hand_over,
+    problems,
+    revision_text,
+    stops_writes,
+    successor,
+)
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.space import Space
 from console.domain.paging import EVERYTHING
@@ -286,6 +294,17 @@ class SpacePlan:
     def pausing_members(self) -> list[Member]:
         """The members that may not respond while they are defragmented."""
         return [member for member in self.members if not member.runs_keydeck]
+
+    @property
+    def pausing_leader(self) -> Member | None:
+        """The leader, if the plan defragments it and it doesn't respond meanwhile."""
+        leaders = (row.member for row in self.usage.health.rows if must_hand_over(row))
+        return next((leader for leader in leaders if leader in self.members), None)
+
+    @property
+    def transfers_leadership(self) -> bool:
+        leader = self.pausing_leader
+        return leader is not None and successor(self.usage.health, leader) is not None
 
     @property
     def stops_writes(self) -> bool:

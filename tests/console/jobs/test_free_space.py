@@ -22,11 +22,12 @@ from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.monitoring.sampler import Poll
 from console.pages.maintenance.job_context import job_context
 from console.pages.maintenance.space_plan import Usage
-from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.health.diagnosis import diagnose
+from kvserver.admin.health.facts import Member, MemberStatus, Observation, Server
 from kvserver.admin.health.model import Health
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import numbers, states, toast
-from tests.support.members.observations import health_of
+from tests.support.members.observations import health_of, responding, silent
 
 MIB = 1024 * 1024
 
@@ -48,6 +49,7 @@ class FakeCluster:
     pauses: int = 0
     moves: list[tuple[int, int]] = field(default_factory=list)
     meanwhile: object = None
+    server: Server = Server.ETCD
 
     def read_health(self) -> Health:
         if self.meanwhile:
@@ -57,7 +59,7 @@ class FakeCluster:
 
     def _member(self, i: int) -> Member:
         is_learner = i == self.full_learner
-        member_status = status(self.leader, is_learner=is_learner)
+        member_status = replace(status(self.leader, is_learner=is_learner), server=self.server)
         if is_learner:
             member_status = replace(member_status, db_quota_bytes=10 * MIB)
         if i == self.full_and_cut_off:
@@ -174,11 +176,33 @@ def test_current_leader_is_defragmented_last(cluster, operator, fake) -> None:
     assert fake.touched == [3, 1, 2]
 
 
-def test_defragmentation_transfers_the_leadership_only_once(cluster, operator, fake) -> None:
+def test_leader_that_regains_the_leadership_is_not_defragmented(cluster, operator, fake) -> None:
     fake.move = lambda leader, target: fake.moves.append((leader.id, target.id))
-    assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
+    job = start(cluster, operator, fake)
+    assert run(job, fake) == {"m1": "not run", "m2": "done", "m3": "done"}
     assert fake.moves == [(1, 3)]
-    assert fake.touched == [3, 2, 1]
+    assert "m1 is the leader again" in job.detail
+
+
+@pytest.mark.parametrize(("program", "moves"), [(Server.ETCD, [(1, 3)]), (Server.KEYDECK, [])])
+def test_job_for_only_the_leader_transfers_the_leadership_of_etcd(
+    cluster, operator, fake, monkeypatch, program, moves
+) -> None:
+    fake.server = program
+    usage = Usage(Poll(fake.read_health(), {}, {}), dict.fromkeys((1, 2, 3), 0))
+    monkeypatch.setattr(Usage, "read", lambda request: usage)
+    monkeypatch.setattr(work, "launch", lambda job: run(job, fake))
+    browser, url = browser_of(operator), reverse("free_space", args=["far"])
+    assert ("transfers-leadership" in states(browser.get(url, {"member": "1"}))) == bool(moves)
+    assert "transfers-leadership" not in states(browser.get(url, {"member": "2"}))
+    browser.post(url, {"member": "1", "members": "1"})
+    assert (fake.moves, fake.touched) == (moves, [1])
+
+
+def test_member_behind_a_tunnel_can_take_over_the_leadership() -> None:
+    members = (responding(1), silent(2), silent(3))
+    health = diagnose(Observation(members, True, peers={1: True, 2: False, 3: True}))
+    assert plan.successor(health, members[0]) == members[2]
 
 
 def test_leader_is_not_defragmented_if_the_leadership_transfer_fails(
