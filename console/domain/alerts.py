@@ -79,7 +79,9 @@ def cluster_problems(health: Health) -> list[Problem]:
         _, page = LINKS.get(kind, MEMBERS)
         # Report a full database at once, because Keydeck may clear the alarm before the next check.
         checks_min = 1 if kind == "database-full" else CHECKS_MIN
-        members = tuple(dict.fromkeys(name for finding in findings for name in finding.about))
+        members = tuple(
+            dict.fromkeys(member.label for finding in findings for member in finding.members)
+        )
         problems.append(Problem(kind, worst.severity, worst.title, text, page, checks_min, members))
     return problems
 

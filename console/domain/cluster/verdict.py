@@ -58,14 +58,15 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
         reason = summary.removeprefix(f"{finding.title} (").removesuffix(").")
         summary = f"{reason[:1].upper()}{reason[1:]}."
     texts = ["" if summary == f"{finding.title}." else summary, finding.advice]
-    silent_seconds = seen_seconds.get(finding.member_id) or 0
+    member_id = finding.members[0].id if finding.members else 0
+    silent_seconds = seen_seconds.get(member_id) or 0
     minutes = int(silent_seconds // 60)
     if minutes:
         age = f"{minutes} min" if minutes < 120 else f"{minutes // 60} h"
         texts.insert(1, f"The last response was {age} ago.")
     text = " ".join(filter(None, texts))
     repair, page = LINKS.get(finding.id, MEMBERS)
-    member = f"{finding.member_id:x}" if finding.member_id else ""
+    member = f"{member_id:x}" if member_id else ""
     return Verdict(
         finding.severity, finding.title, text, repair, page, finding_id=finding.id, member=member
     )

@@ -123,9 +123,5 @@ def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
     last = poll.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
     is_behind_tunnel = poll.is_tunnel and row.state is State.UNREACHABLE
-    problems = [
-        problem
-        for problem in poll.health.problems
-        if problem.member_id == row.member.id or row.member.label in problem.about
-    ]
+    problems = [problem for problem in poll.health.problems if problem.is_about(row.member)]
     return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel, problems)

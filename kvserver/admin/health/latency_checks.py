@@ -38,8 +38,7 @@ def check_hanging_commits(members: Sequence[Member], leader: Member | None) -> I
                 f"{member.label}: commit hangs",
                 _running_commit_text(member),
                 advice,
-                member_id=member.id,
-                about=(member.label,),
+                members=(member,),
             )
 
 
@@ -72,8 +71,7 @@ def check_disk_latencies(members: Sequence[Member]) -> Iterator[Finding]:
                 f"{member.label} writes slowly",
                 summary,
                 DISK_ADVICE,
-                member_id=member.id,
-                about=(member.label,),
+                members=(member,),
             )
 
 
@@ -104,8 +102,7 @@ def check_round_trips(members: Sequence[Member]) -> Iterator[Finding]:
                 f"{bound_ms:.0f} ms.",
                 "Check the network and the members' processor load. If the distance explains it, "
                 + remedy,
-                member_id=member.id,
-                about=(member.label,),
+                members=(member,),
             )
 
 

@@ -117,10 +117,8 @@ def check_members_without_status(
             advice += " Remove or replace a member only if it is permanently lost."
             if key is State.NOT_STARTED:
                 command = f"kvctl member remove {first.hex_id}"
-        about = tuple(row.member.label for row in group)
-        yield Finding(
-            template.id, Severity.WARN, title, f"{summary}.", advice, command, first.id, about
-        )
+        members = tuple(row.member for row in group)
+        yield Finding(template.id, Severity.WARN, title, f"{summary}.", advice, command, members)
     if observation.list_failure and any(row.member.status for row in rows):
         summary = f"The member list could not be read ({observation.list_failure})."
         advice = "Use the endpoint of a voting member."
@@ -157,7 +155,7 @@ def check_links(observation: Observation, voters: Sequence[MemberHealth]) -> Ite
             f"{one.label} and {other.label} are running, but aren't connected to each other.",
             "Check the firewall, DNS and peer certificates between them before you stop another "
             "member. Their logs have the reason.",
-            about=(one.label, other.label),
+            members=(one, other),
         )
 
 
@@ -178,8 +176,7 @@ def check_new_connections(rows: Sequence[MemberHealth]) -> Iterator[Finding]:
                 "After a restart, a member may be unable to rejoin. Check the firewall, DNS and "
                 f"peer certificates. For the reason, search the log of {member.label} for "
                 f'"prober", and that of {peers[0]} for "rejected connection".',
-                member_id=member.id,
-                about=(member.label,),
+                members=(member,),
             )
 
 
@@ -226,8 +223,7 @@ def check_repairs(observation: Observation) -> Iterator[Finding]:
                 f"The {part} of {member.label} was damaged. The member replaced its data with a "
                 f"copy from the others at {utc(repaired_at):%Y-%m-%d %H:%M} UTC.",
                 "Check its disk. Its log says what was damaged and where the old files are kept.",
-                member_id=member.id,
-                about=(member.label,),
+                members=(member,),
             )
 
 
@@ -246,7 +242,7 @@ def check_raft(
                 f"{name}: no leader",
                 summary,
                 read_log,
-                about=(name,),
+                members=(row.member,),
             )
         if status and not row.has_caught_up:
             summary = f"{name} is {row.raft_lag + status.applied_lag} entries behind."
@@ -259,7 +255,13 @@ def check_raft(
                 )
             title = f"{name} is behind"
             yield Finding(
-                "member-behind", Severity.WARN, title, summary, advice, "kvctl top", about=(name,)
+                "member-behind",
+                Severity.WARN,
+                title,
+                summary,
+                advice,
+                "kvctl top",
+                members=(row.member,),
             )
         if status and (errors := other_errors(status)):
             summary = f"{name} reports: {', '.join(errors)}."
@@ -269,7 +271,7 @@ def check_raft(
                 severity = Severity.DANGER
                 advice = "Writes sent to this member fail. Check its disk."
             yield Finding(
-                "member-errors", severity, f"{name}: errors", summary, advice, about=(name,)
+                "member-errors", severity, f"{name}: errors", summary, advice, members=(row.member,)
             )
     leader_ids = {row.member.status.leader_id for row in rows if row.member.status} - {0}
     if len(leader_ids) > 1:
@@ -293,7 +295,7 @@ def check_memory(members: Sequence[Member]) -> Iterator[Finding]:
                 f"The client at {address or 'a Unix socket'} holds the most memory.",
                 "Check that client and its network, or raise --memory-budget-bytes.",
                 f"kvctl clients list --endpoints={shlex.quote(member.reached_at)}",
-                about=(member.label,),
+                members=(member,),
             )
 
 

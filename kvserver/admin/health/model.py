@@ -70,9 +70,15 @@ class Finding:
     summary: str
     advice: str = ""
     command: str = ""
-    member_id: int = 0
-    about: tuple[str, ...] = ()
-    """The names of the affected members. Empty if the finding is about the whole cluster."""
+    members: tuple[Member, ...] = ()
+    """The affected members. Empty if the finding is about the whole cluster."""
+
+    def is_about(self, member: Member) -> bool:
+        """Whether the finding affects `member`. Names aren't compared, because two members can
+        have the same name."""
+        return any(
+            (other.id, other.endpoints) == (member.id, member.endpoints) for other in self.members
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,8 +77,7 @@ def check_disks(members: Sequence[Member]) -> Iterator[Finding]:
                 f"{_mebibytes(disk.free_bytes)} free, but needs {_mebibytes(disk.needed_bytes)}.",
                 "Delete other programs' files, or enlarge the disk. A member stops when its disk "
                 "is full.",
-                member_id=member.id,
-                about=(member.label,),
+                members=(member,),
             )
 
 

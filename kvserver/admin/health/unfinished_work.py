@@ -34,7 +34,7 @@ def check_learners(health: Health) -> Iterator[Finding]:
                 "Promote it, so that it can stand in for a member that fails. If `keydeck join` "
                 "was interrupted, run that command again instead.",
                 f"kvctl member promote {member.hex_id}",
-                member.id,
+                (member,),
             )
 
 
@@ -48,7 +48,7 @@ def check_flags(member: Member, metrics: Metrics, member_count: int) -> Iterator
             f"{member.label} runs with --force-new-cluster. If it restarts while the other members "
             "are down, it removes them from the cluster.",
             "Restart it without this flag.",
-            member_id=member.id,
+            members=(member,),
         )
     # A member that has data doesn't need --initial-advertise-peer-urls. So the flag's default,
     # localhost, isn't reported as a mistake.
@@ -73,7 +73,7 @@ def check_urls(members: Sequence[Member]) -> Iterator[Finding]:
                 "Wrong client URL",
                 f"{member.label} has the client URL {', '.join(member.endpoints)}, but {problem}.",
                 CLIENT_URL_ADVICE,
-                member_id=member.id,
+                members=(member,),
             )
 
 
@@ -111,7 +111,7 @@ def _wrong_peer_url(member: Member, problem: str) -> Finding:
         f"{member.label} has the peer URL {', '.join(member.peer_urls)}, but {problem}.",
         "Check its --listen-peer-urls and --initial-advertise-peer-urls. Flags don't change the "
         f"member list. To change it, run `kvctl member update {member.hex_id} --peer-urls URL`.",
-        member_id=member.id,
+        members=(member,),
     )
 
 

@@ -40,7 +40,7 @@ def is_destructive(health: Health) -> bool:
 def test_repair_of_a_member_is_reported_for_a_day() -> None:
     members = replace(M1, last_repair=("database", 1000.0)), M2, M3
     (finding,) = diagnose(confirmed(*members, wall_seconds=DAY_SECONDS)).problems
-    assert (finding.id, finding.member_id) == ("member-repaired", 1)
+    assert (finding.id, finding.members[0].id) == ("member-repaired", 1)
     assert "database of m1 was damaged" in finding.summary and "00:16 UTC" in finding.summary
     assert not diagnose(confirmed(*members, wall_seconds=DAY_SECONDS + 1000)).problems
 

@@ -150,6 +150,6 @@ def test_round_trips_below_100_ms_need_no_other_timeouts() -> None:
 
 def test_advice_for_a_distant_etcd_member_names_the_values_that_it_cannot_check() -> None:
     [finding] = health_of([distant(1, 0.14, 3), distant(2, 0.14, None)]).problems
-    assert finding.about == ("m2",)
+    assert [member.label for member in finding.members] == ["m2"]
     assert "need --heartbeat-interval=300 and --election-timeout=3000" in finding.advice
     assert "doesn't report" in finding.advice

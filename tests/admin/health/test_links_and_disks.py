@@ -36,7 +36,8 @@ def test_followers_without_a_link_are_named_and_no_failure_is_tolerated(active: 
     m1, m2, _ = cluster(3, {2, 3})
     health = health_of([m1, m2, reporting(3, active)])
     [finding] = health.problems
-    assert (finding.id, finding.about) == ("members-not-connected", ("m2", "m3"))
+    assert finding.id == "members-not-connected"
+    assert [member.label for member in finding.members] == ["m2", "m3"]
     assert (health.severity, health.survives, health.healthy_count) == (Severity.WARN, 0, 3)
     assert "Writes may stop if a member fails" in health.quorum_finding.summary
 

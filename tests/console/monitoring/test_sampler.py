@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from console.cluster_api import Reader
 from console.models import Cluster
-from console.monitoring.sampler import Sampler
+from console.monitoring.sampler import Poll, Sampler
+from console.pages.overview.context import member_row
 from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Observation
-from tests.support.members.observations import responding, silent
+from tests.support.members.observations import health_of, responding, silent
 
 
 def test_member_that_stops_responding_is_not_blamed_on_a_tunnel(monkeypatch) -> None:
@@ -20,6 +21,12 @@ def test_member_that_stops_responding_is_not_blamed_on_a_tunnel(monkeypatch) -> 
     monkeypatch.setattr(Reader, "health", lambda reader: next(polls))
     sampler.poll(cluster)
     sampler.forget(cluster)
-    [finding] = [each for each in sampler.poll(cluster).health.problems if each.member_id == 3]
+    [finding] = sampler.poll(cluster).health.problems
     assert finding.title == "m3 stopped responding"
     assert "tunnel" not in finding.advice
+
+
+def test_member_is_not_blamed_for_the_problem_of_a_member_with_the_same_name() -> None:
+    health = health_of([responding(1), responding(3), silent(4, name="m3")])
+    poll = Poll(health, {}, {})
+    assert [len(member_row(row, poll).problems) for row in health.rows] == [0, 0, 1]
