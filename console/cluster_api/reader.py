@@ -35,7 +35,7 @@ from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
 from kvserver.admin.health.diagnosis import diagnose
-from kvserver.admin.health.facts import Member
+from kvserver.admin.health.facts import Defragmentation, Member
 from kvserver.admin.health.metrics import QUOTA, read_member_metrics
 from kvserver.admin.health.model import Finding, Health
 from kvserver.admin.health.revision_check import check_revisions
@@ -331,13 +331,23 @@ class Reader:
         key, or if that is unknown."""
         return first_unwritable(self._client.with_options(timeout_seconds=READ_SECONDS), keys)
 
-    def health(self) -> Health:
-        """Poll all members and return a diagnosis of the cluster's health."""
+    def health(
+        self, leader_changes: int = 0, defragmentation: Defragmentation | None = None
+    ) -> Health:
+        """Poll all members and return a diagnosis of the cluster's health. The arguments are
+        described in `Observation`."""
         connection = clients.connection(self.cluster)
         observation = connection.observer.observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members, self._config)
         members = member_metrics.added_to(observation.members, self._config)
-        health = diagnose(replace(observation, members=members, certificate_ends=ends))
+        observation = replace(
+            observation,
+            members=members,
+            certificate_ends=ends,
+            leader_changes=leader_changes,
+            defragmentation=defragmentation,
+        )
+        health = diagnose(observation)
         probe_if_writes_wait(self.cluster.pk, connection.client, health)
         return health
 

@@ -24,11 +24,8 @@ RETRY_SECONDS_MAX = 300
 BACKUP_FAILED = "backup-failed"
 BACKUP_OVERDUE = "backup-overdue"
 BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
-PART_OF_OUTAGE = ("member-down", "member-unknown", "election")
+PART_OF_OUTAGE = ("member-down", "member-unknown", "member-unreachable", "election")
 """Findings that raise no separate alert while there is an alert about the quorum."""
-MEMBER_UNREACHABLE = "member-unreachable"
-"""The finding for members that are running, but that the console can't reach. It raises no alert,
-because it is normal if the console connects through a tunnel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +41,8 @@ class Problem:
     checks_min: int = CHECKS_MIN
     members: tuple[str, ...] = ()
     """The names of the members that have the problem; empty if it is the whole cluster's."""
+    job_id: int = 0
+    """The job that causes the problem. The alert then links to that job instead of `page`."""
 
 
 NOT_MONITORED = Problem(
@@ -63,12 +62,13 @@ STORED_USER_REJECTED = Problem(
 )
 
 
-def cluster_problems(health: Health) -> list[Problem]:
-    """Return one problem for each kind of finding in the diagnosis."""
+def cluster_problems(health: Health, defragmenting_job_id: int = 0) -> list[Problem]:
+    """Return one problem for each kind of finding in the diagnosis. `defragmenting_job_id` is the
+    job that is defragmenting a member, if there is one."""
     problems = []
     for kind in dict.fromkeys(finding.id for finding in health.problems):
         is_outage = health.quorum_finding.severity is Severity.DANGER
-        if kind == MEMBER_UNREACHABLE or (is_outage and kind in PART_OF_OUTAGE):
+        if is_outage and kind in PART_OF_OUTAGE:
             continue
         # Latencies raise no alert, because many working clusters exceed etcd's recommendations.
         if kind.startswith("slow-"):
@@ -82,7 +82,10 @@ def cluster_problems(health: Health) -> list[Problem]:
         members = tuple(
             dict.fromkeys(member.label for finding in findings for member in finding.members)
         )
-        problems.append(Problem(kind, worst.severity, worst.title, text, page, checks_min, members))
+        job_id = defragmenting_job_id if kind == "member-defragmenting" else 0
+        problems.append(
+            Problem(kind, worst.severity, worst.title, text, page, checks_min, members, job_id)
+        )
     return problems
 
 

@@ -133,7 +133,8 @@ def _check_health(cluster: Cluster) -> None:
         _update(cluster, alerts, [NOT_MONITORED], is_complete=False)
     else:
         health = poll.health
-        _update(cluster, alerts, cluster_problems(health), is_complete=health.has_quorum)
+        job_id = poll.defragmentation.job_id if poll.defragmentation else 0
+        _update(cluster, alerts, cluster_problems(health, job_id), is_complete=health.has_quorum)
 
 
 def _check_backups(cluster: Cluster) -> None:
@@ -212,6 +213,14 @@ def _members(problem: Problem) -> list[str]:
     return [name.replace("\0", "") for name in problem.members]  # PostgreSQL can't store NUL
 
 
+def _path(cluster: Cluster | None, problem: Problem) -> str:
+    if cluster is None:
+        return reverse("alerts")
+    if problem.job_id:
+        return reverse("job", args=[cluster.slug, problem.job_id])
+    return reverse(problem.page, args=[cluster.slug])
+
+
 def _record(cluster: Cluster | None, problem: Problem) -> None:
     """Create or update the alert for `problem`. Fire it if enough checks have found the problem."""
     current = {
@@ -220,7 +229,7 @@ def _record(cluster: Cluster | None, problem: Problem) -> None:
         # Members choose their names and error texts, and PostgreSQL can't store NUL.
         "title": problem.title.replace("\0", "")[:200],
         "text": problem.text.replace("\0", "")[:2000],
-        "path": reverse(problem.page, args=[cluster.slug]) if cluster else reverse("alerts"),
+        "path": _path(cluster, problem),
         "clear_checks": 0,
     }
     key = f"{cluster.slug if cluster else 'keydeck'}/{problem.kind}/{secrets.token_hex(6)}"

@@ -116,6 +116,9 @@ def record(cluster: Cluster, health: Health, second: int) -> None:
     leader = health.leader.label
     last = cluster.leader_changes.order_by("pk").last()
     if last is None or last.after != leader or last.term != health.term:
+        # Terms repeat after a restore, so this change replaces an old one with the same term.
+        same = cluster.leader_changes.filter(term=health.term, after=leader)
+        same.filter(second__lt=second).delete()
         LeaderChange.objects.get_or_create(
             cluster=cluster,
             term=health.term,

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
+from console.monitoring.known_events import DefragmentationStep, KnownEvents, known_events
 from console.monitoring.revision_drop import RevisionDrop
 from kvserver.admin.health.facts import Member, Server
-from kvserver.admin.health.model import Finding, Health, Severity, State
+from kvserver.admin.health.model import Finding, Health, Severity, State, in_words
 from kvserver.admin.health.revision_check import has_revision_gap
 from kvserver.admin.health.second_cluster import with_second_cluster
 
@@ -53,11 +54,19 @@ class Poll:
     last_status: dict[int, Member]
     """Each member as it was when it last responded, by ID."""
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
-    is_tunnel: bool = False
-    """Whether some running members have never been reachable, as through an SSH tunnel."""
+    behind_tunnel: frozenset[int] = frozenset()
+    """The IDs of the running members to which the console has no route, for example because it
+    connects through an SSH tunnel to another member."""
+    defragmentation: DefragmentationStep | None = None
+    """The step of a job that is defragmenting a member now."""
     endpoints_to_add: Sequence[str] = ()
     """Addresses of responding voters that an admin should add to the connection. They are listed
     only if the connection depends on one member, or if none of its endpoints responds."""
+
+    @property
+    def is_tolerance_known(self) -> bool:
+        """Whether `health.survives` is exact. Members behind a tunnel could add to it."""
+        return _is_tolerance_known(self.health, self.behind_tunnel)
 
     def servers(self, member: Member | None = None) -> list[Server]:
         """Return the server programs (Keydeck or etcd) that `member` may be running.
@@ -108,6 +117,8 @@ class _PollState:
     revision_drop: RevisionDrop = field(default_factory=RevisionDrop)
     divergence: Finding | None = None
     second_cluster: _SecondClusterSearch = field(default_factory=_SecondClusterSearch)
+    finished_job_id: int = 0
+    """A job that has ended without its member's result, and whose member has responded since."""
     settings_changed_at: object = None
     """The connection's `changed_at`. This state is discarded when the settings change."""
 
@@ -132,6 +143,10 @@ class Sampler:
 
     def poll(self, cluster: Cluster) -> Poll:
         """Poll the cluster's members, or return the cached poll if it is at most a second old."""
+        return self._poll(cluster, known_events(cluster))
+
+    def _poll(self, cluster: Cluster, events: KnownEvents) -> Poll:
+        """The part of `poll` that doesn't use the database, and so can run in the pool."""
         with self._lock:
             # With personal credentials, each user has separate results.
             cache_key = (cluster.pk, hash(cluster.credentials))
@@ -143,7 +158,7 @@ class Sampler:
         with state.lock:
             now = time.monotonic()
             if state.poll is None or now - state.taken_at > SHARED_SECONDS:
-                state.poll = self._take(cluster, state)
+                state.poll = self._take(cluster, state, events)
                 state.taken_at = time.monotonic()
             return state.poll
 
@@ -151,14 +166,14 @@ class Sampler:
         """Poll the cluster's members, or return None if that takes longer than `seconds`. The poll
         then continues in the background for a later call."""
         try:
-            return _pool.submit(self.poll, cluster).result(seconds)
+            return _pool.submit(self._poll, cluster, known_events(cluster)).result(seconds)
         except TimeoutError:
             return None
 
     def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Poll | None]:
         """Poll several clusters in parallel. If a poll fails or takes longer than `seconds`, that
         cluster's result is its last known status, or None if there is none."""
-        futures = [_pool.submit(self.poll, cluster) for cluster in clusters]
+        futures = [_pool.submit(self._poll, cluster, known_events(cluster)) for cluster in clusters]
         wait(futures, seconds)
         return [
             future.result() if future.done() and not future.exception() else self.latest(cluster)
@@ -197,29 +212,29 @@ class Sampler:
             with state.lock:
                 state.poll = None
 
-    def _take(self, cluster: Cluster, state: _PollState) -> Poll:
-        health = Reader(cluster).health()
+    def _take(self, cluster: Cluster, state: _PollState, events: KnownEvents) -> Poll:
+        step = events.defragmentation
+        if step and step.job_id == state.finished_job_id:
+            step = None
+        paused = step.target if step and step.pauses_member else None
+        health = Reader(cluster).health(events.leader_changes, paused)
         members = [row.member for row in health.rows]
+        is_member_busy = any(row.state is State.DEFRAGMENTING for row in health.rows)
+        if step and not (step.is_running or is_member_busy):
+            if any(member.status and step.target.is_of(member) for member in members):
+                state.finished_job_id = step.job_id
+            step = None
         now = time.monotonic()
         state.remember(members, now)
         seen = {
             member.id: now - state.seen_at[member.id] if member.id in state.seen_at else None
             for member in members
         }
-        unreachable = [row.member for row in health.rows if row.state is State.UNREACHABLE]
-        is_tunnel = bool(unreachable) and not any(
-            member.id in state.seen_at or set(member.endpoints) & set(cluster.endpoint_list)
-            for member in unreachable
-        )
-        if is_tunnel:
-            health = _through_tunnel(health)
-        elif unreachable and all(member.id in state.seen_at for member in unreachable):
-            health = _stopped_responding(health, unreachable)
-        reached = [member.reached_at for member in members if member.status]
-        responding = set(reached).union(*(member.also_reached_at for member in members))
+        responding = _responding_endpoints(members)
         configured = set(map(check_endpoint, cluster.endpoint_list))
         working_endpoints = responding & configured
-        if reached and not working_endpoints:
+        health, behind_tunnel = _explain_unreachable(health, configured, state.last)
+        if responding and not working_endpoints and not is_member_busy:
             health = _with_finding(health, ENDPOINTS_DOWN)
         if dropped := state.revision_drop.check(health, now):
             health = _with_finding(health, dropped)
@@ -229,7 +244,14 @@ class Sampler:
         if cluster.is_from_init:
             health = with_second_cluster(health, state.second_cluster.latest(cluster, now))
         to_add = _endpoints_to_add(members, working_endpoints)
-        return Poll(health, seen, dict(state.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
+        return Poll(
+            health,
+            seen,
+            dict(state.last),
+            behind_tunnel=behind_tunnel,
+            defragmentation=step,
+            endpoints_to_add=to_add,
+        )
 
 
 def _endpoints_to_add(members: Sequence[Member], used: set[str]) -> list[str]:
@@ -258,32 +280,67 @@ def _with_finding(health: Health, finding: Finding) -> Health:
     return replace(health, findings=tuple(findings))
 
 
-def _stopped_responding(health: Health, members: Sequence[Member]) -> Health:
-    """Reword the finding about unreachable `members` to "stopped responding", because they have
-    responded before. Such a member may be frozen even if its peers are still connected to it."""
-    names = ", ".join(member.label for member in members)
+def _explain_unreachable(
+    health: Health, routes: set[str], last: Mapping[int, Member]
+) -> tuple[Health, frozenset[int]]:
+    """Decide for each running member that the console can't reach whether it hangs or is behind a
+    tunnel. Return `health` with a finding about only the former, and the IDs of the latter.
+
+    A member should respond at the address where it last did (`last` has that), and at its own URLs
+    if they are among `routes`, the connection's endpoints. An address at which another member
+    responds now doesn't count, because it is a load balancer or a tunnel."""
+    members = [row.member for row in health.rows]
+    shared = _responding_endpoints(members)
+    hanging = []
+    behind_tunnel = set()
+    for row in health.rows:
+        if row.state is State.UNREACHABLE:
+            member = row.member
+            addresses = routes.intersection(member.endpoints)
+            if member.id in last:
+                addresses.add(last[member.id].reached_at)
+            if addresses - shared:
+                hanging.append(member)
+            else:
+                behind_tunnel.add(member.id)
+    quorum = health.quorum_finding
+    if quorum.severity is Severity.OK and not _is_tolerance_known(health, behind_tunnel):
+        quorum = replace(quorum, summary="The cluster has a quorum.")
     findings = []
     for finding in health.findings:
-        if finding.id == "member-unreachable":
-            title = f"{names} stopped responding"
-            advice = "Check for a frozen or overloaded machine, and the network from the console."
-            findings.append(replace(finding, title=title, summary=f"{title}.", advice=advice))
-        else:
+        if finding is health.quorum_finding:
+            findings.append(quorum)
+        elif finding.id != "member-unreachable":
             findings.append(finding)
-    return replace(health, findings=tuple(findings))
+        elif hanging:
+            findings.append(_about_hanging(finding, hanging, last))
+    explained = replace(health, findings=tuple(findings), quorum_finding=quorum)
+    return explained, frozenset(behind_tunnel)
 
 
-def _through_tunnel(health: Health) -> Health:
-    """Remove the warnings about unreachable members, which are expected behind a tunnel."""
-    quorum = health.quorum_finding
-    if quorum.severity is Severity.OK:
-        quorum = replace(quorum, summary="The cluster has a quorum.")
-    findings = tuple(
-        quorum if finding is health.quorum_finding else finding
-        for finding in health.findings
-        if finding.id != "member-unreachable"
-    )
-    return replace(health, findings=findings, quorum_finding=quorum)
+def _about_hanging(
+    finding: Finding, members: Sequence[Member], seen_ids: Collection[int]
+) -> Finding:
+    """Reword the finding about unreachable members. Such a member may be frozen even if its peers
+    are still connected to it."""
+    names = in_words([member.label for member in members])
+    have_responded = all(member.id in seen_ids for member in members)
+    title = f"{names} stopped responding" if have_responded else f"No response from {names}"
+    advice = "Check for a frozen or overloaded machine, and the network from the console."
+    return replace(finding, title=title, summary=f"{title}.", advice=advice, members=tuple(members))
+
+
+def _is_tolerance_known(health: Health, behind_tunnel: Collection[int]) -> bool:
+    """Whether the number of tolerated failures is the same even if all members behind a tunnel are
+    healthy. That is the case if only a quorum is running, for example."""
+    voters = [row for row in health.rows if not row.member.is_learner]
+    hidden = sum(row.member.id in behind_tunnel for row in voters)
+    return not hidden or sum(row.is_dependable for row in voters) + hidden <= health.quorum
+
+
+def _responding_endpoints(members: Sequence[Member]) -> set[str]:
+    responding = [member for member in members if member.status]
+    return {url for member in responding for url in (member.reached_at, *member.also_reached_at)}
 
 
 sampler = Sampler()

@@ -42,7 +42,8 @@ OUTAGE_SECONDS = 20
 
 def warnings_of(health: Health) -> set[tuple[str, ...]]:
     """Return each warning's ID, followed by the names of its members."""
-    return {(found.id, *sorted(found.about)) for found in health.problems if found.id in WARNINGS}
+    warnings = [found for found in health.problems if found.id in WARNINGS]
+    return {(found.id, *sorted(member.label for member in found.members)) for found in warnings}
 
 
 class Verdicts:

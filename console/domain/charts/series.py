@@ -1,4 +1,4 @@
-"""Turns periodic health samples into time series for charts, and detects worrying trends.
+"""Turns periodic health samples into time series for charts, and forecasts the database size.
 
 A chart's time range, its span, is divided into slots of equal length, such as one minute. Each line
 of the chart has one point per slot: (Unix time, value). The value is None if there is no
@@ -21,9 +21,6 @@ SLOT_SECONDS = (20, 60, 180, 600, 3600, 3 * 3600, 12 * 3600)
 samples, so that a late sample leaves no gap."""
 SLOTS_MAX = 180
 SPAN_SECONDS_MIN = 60
-LEADER_CHANGES_MAX = 4
-LEADER_CHANGES_SECONDS = 15 * 60
-"""The period over which leader changes are counted to detect an unstable leader."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
 """The database size forecast looks this far into the past, and equally far into the future."""
 
@@ -200,13 +197,8 @@ def predicted(line: Line, seconds_ahead: int) -> float | None:
     return intercept + slope * seconds_ahead
 
 
-def trend_findings(size: Line, quota_bytes: int, change_ages: Iterable[int]) -> Iterator[Finding]:
-    """Yield warnings about database growth and frequent leader changes. `change_ages` has the
-    seconds since each leader change."""
+def check_growth(size: Line, quota_bytes: int) -> Iterator[Finding]:
+    """Report if the database file's `size` will soon reach the quota."""
     if 0 < quota_bytes < (predicted(size, GROWTH_WINDOW_SECONDS) or 0):
         text = "At its recent growth rate, the database will reach its quota within 4 hours."
         yield Finding("database-growing", Severity.WARN, "Database growing", text)
-    count = sum(age < LEADER_CHANGES_SECONDS for age in change_ages)
-    if count >= LEADER_CHANGES_MAX:
-        text = f"The leader changed {count} times within 15 minutes."
-        yield Finding("leader-changes", Severity.WARN, "Frequent leader changes", text)

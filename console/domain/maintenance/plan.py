@@ -68,11 +68,19 @@ def successor(health: Health, leader: Member) -> Member | None:
     return best.member if best else None
 
 
+def being_defragmented(health: Health) -> Member | None:
+    """Return the member that serves no requests because it is being defragmented, if any."""
+    return next((row.member for row in health.rows if row.state is State.DEFRAGMENTING), None)
+
+
 def problems(health: Health) -> dict[str, str]:
-    """Return the reasons why defragmenting is risky now; none for a healthy cluster. The
-    dictionary's keys are a member's ID, "leader" or "corrupt", and its values are display texts."""
+    """Return the risks that a user can accept in order to defragment now; none for a healthy
+    cluster. The dictionary's keys are a member's ID, "leader" or "corrupt", and its values are
+    display texts."""
     reasons = {} if health.leader else {"leader": "there is no leader"}
     for row in health.rows:
+        if row.state is State.DEFRAGMENTING:
+            continue  # a job waits for this member instead
         if row.member.status is None or row.state is State.BEHIND:
             reasons[row.member.hex_id or "unknown"] = f"{row.member.label} is {row.state}"
         elif row.is_cut_off or (row.state is State.NO_LEADER and health.leader):

@@ -5,7 +5,8 @@
 3. Disarm the NOSPACE alarm, and test a write.
 
 Before it defragments a member, the job waits until the cluster is healthy. It ignores the problems
-that the user has accepted, such as a member that is down. `job.result["despite"]` lists these."""
+that the user has accepted, such as a member that is down. `job.result["despite"]` lists these.
+It always waits for an etcd member that an earlier job has left defragmenting."""
 
 from __future__ import annotations
 
@@ -25,6 +26,7 @@ from console.cluster_api import (
 from console.domain.byte_size import bytesize
 from console.domain.maintenance.plan import (
     Sizes,
+    being_defragmented,
     must_hand_over,
     next_to_defragment,
     problems,
@@ -60,10 +62,12 @@ class Requests:
     """The requests that the job sends. They raise `ClusterError`. Tests replace this class."""
 
     def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
         self._writer = Writer(cluster)
 
     def read_health(self) -> Health:
-        return self._writer.health()
+        sampler.forget(self._cluster)
+        return sampler.poll(self._cluster).health
 
     def compact(self, revision: int) -> None:
         maintenance.compact(self._writer, revision)
@@ -214,7 +218,8 @@ class FreeSpace(Worker):
 
     def _wait_until_healthy(self, step: JobStep) -> Health:
         accepted = self.job.result.get("despite", ())
-        for _ in range(HEALTH_CHECKS_MAX):
+        checks = 0
+        while checks < HEALTH_CHECKS_MAX:
             health = self._requests.read_health()
             self.check_allowed()
             rejected = [
@@ -225,6 +230,11 @@ class FreeSpace(Worker):
             unaccepted = [
                 text for subject, text in problems(health).items() if subject not in accepted
             ]
+            if busy := being_defragmented(health):
+                # An interrupted job's member must finish first, however long that takes.
+                unaccepted = [f"{busy.label} is still being defragmented"]
+            else:
+                checks += 1
             if not unaccepted:
                 step["state"] = "waiting"
                 step["detail"] = ""
@@ -254,6 +264,9 @@ class FreeSpace(Worker):
         if not step["before"] or step["before"][FILE_SIZE] < size_bytes:
             step["before"] = _sizes(member)
         command = self._etcdctl.at(member.reached_at).line("defrag", command_timeout="1h")
+        # From here on, the health polls know that the member is busy (monitoring/known_events.py).
+        step["endpoint"] = member.reached_at
+        step["pauses_member"] = not member.runs_keydeck
 
         def report(copied_fraction: float) -> None:
             step["detail"] = f"{copied_fraction * 100:.0f} % copied"

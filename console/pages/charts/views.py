@@ -153,12 +153,11 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
     sampled_cluster = with_stored_user(cluster) if cluster.is_monitored else cluster
     latest = None if "embedded" in request.GET else sampler.latest(sampled_cluster)
-    leader_change_ages = [now - event.first for event in events if event.kind == "leader"]
     poll = sampler.latest(sampled_cluster)
     growth_limit = 0 if poll and poll.health.is_growth_bounded else quota
     findings = [
         *(latest.health.problems if latest else ()),
-        *series.trend_findings(size, growth_limit, leader_change_ages),
+        *series.check_growth(size, growth_limit),
     ]
     if member:
         charts = member_charts([sample for sample in slot_samples if sample.member == member], span)

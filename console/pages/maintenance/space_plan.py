@@ -20,6 +20,7 @@ from django.utils.timezone import now
 from console.cluster_api import ClusterError, Denied
 from console.domain.maintenance.plan import (
     Sizes,
+    being_defragmented,
     in_order,
     must_hand_over,
     problems,
@@ -208,6 +209,11 @@ class SpacePlan:
     def accepted_problems(self) -> dict[str, str]:
         """The cluster's current problems, which the user accepts by confirming the plan."""
         return problems(self.usage.health)
+
+    @property
+    def busy_member(self) -> Member | None:
+        """The member that an earlier job is still defragmenting. The plan waits for it."""
+        return being_defragmented(self.usage.health)
 
     @property
     def title(self) -> str:

@@ -10,7 +10,7 @@ from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.charts.views import chart_context
 from console.pages.members import forms
-from console.pages.overview.context import member_row
+from console.pages.overview.context import defragmentation_url, member_row
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
 from kvserver.admin.health.facts import Member
@@ -22,11 +22,13 @@ from kvserver.admin.health.model import Health, MemberHealth
 @forms.with_member
 def member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     reading = member_metrics.of(row.member)
+    poll = sampler.poll(request.cluster)
     context = {
         **page_context("overview", row.member.label),
         **chart_context(request, row.member.hex_id),
         "member": row.member,
-        "row": member_row(row, sampler.poll(request.cluster)),
+        "row": member_row(row, poll),
+        "job_url": defragmentation_url(request.cluster, request.user, poll),
         "metrics_failure": reading.failure,
         "lacks_latency": _needs_flag_for_latency_metrics(row.member, reading.metrics),
         "may_act": request.role >= Role.OPERATOR and not request.cluster.is_read_only,

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
+from django.urls import reverse
+
 from console.cluster_api.member_metrics import member_metrics
 from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
@@ -32,6 +34,8 @@ class MemberRow:
     is_behind_tunnel: bool
     """Whether the member seems to run, although the console can't reach it. For example, the
     console may connect through an SSH tunnel to only one member."""
+    is_defragmenting: bool
+    """Whether a job of the console is defragmenting the member."""
     problems: list[Finding]
 
     @property
@@ -94,7 +98,9 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
         "largest": max(current_statuses, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,
         "can_list_clients": Server.KEYDECK in poll.servers(),
-        "is_tunnel": poll.is_tunnel,
+        "is_tunnel": bool(poll.behind_tunnel),
+        "is_tolerance_known": poll.is_tolerance_known,
+        "job_url": defragmentation_url(cluster, account, poll),
         "endpoints_to_add": poll.endpoints_to_add,
     }
 
@@ -122,6 +128,22 @@ def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
 def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
     last = poll.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
-    is_behind_tunnel = poll.is_tunnel and row.state is State.UNREACHABLE
+    is_behind_tunnel = row.member.id in poll.behind_tunnel
     problems = [problem for problem in poll.health.problems if problem.is_about(row.member)]
-    return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel, problems)
+    is_defragmenting = bool(poll.defragmentation and poll.defragmentation.target.is_of(row.member))
+    seen_seconds = poll.seen_seconds.get(row.member.id)
+    return MemberRow(
+        row, shown, seen_seconds, is_behind_tunnel, is_defragmenting and row.is_running, problems
+    )
+
+
+def defragmentation_url(cluster: Cluster, account: Account, poll: Poll) -> str:
+    """Return the URL of the job that is defragmenting a member, or "" if there is no such job or
+    the account may not be allowed to open it."""
+    step = poll.defragmentation
+    role = account.role_on(cluster)
+    if step is None or role is None or role < Role.OPERATOR:
+        return ""
+    if cluster.asks_sign_in and not account.is_admin and step.account_id != account.pk:
+        return ""
+    return reverse("job", args=[cluster.slug, step.job_id])

@@ -17,6 +17,7 @@ from kvserver.admin.health.latency_checks import (
     check_hanging_commits,
     check_round_trips,
 )
+from kvserver.admin.health.leader_changes import check_recent_changes
 from kvserver.admin.health.member_checks import (
     check_certificates,
     check_clocks,
@@ -63,11 +64,15 @@ def diagnose(observation: Observation) -> Health:
     spare_voters = max(0, dependable_count(voters) - quorum(len(voters)))
     has_member_list = all(member.peer_urls for member in members)
     quorum_finding = check_quorum(observation, voters, spare_voters, has_member_list)
+    without_status = list(check_members_without_status(observation, rows))
+    if not statuses and [finding.id for finding in without_status] == ["member-defragmenting"]:
+        # The only known member is busy, which fully explains why the quorum is unconfirmed.
+        quorum_finding = without_status.pop()
     findings = [
         *check_endpoints(observation),
         quorum_finding,
         *check_alarms(alarms, statuses),
-        *check_members_without_status(observation, rows),
+        *without_status,
         *check_links(observation, voters),
         *check_new_connections(rows),
         *check_disks(members),
@@ -76,6 +81,7 @@ def diagnose(observation: Observation) -> Health:
         *check_space(rows, alarms),
         *check_history(observation),
         *check_raft(observation, rows, leader),
+        *check_recent_changes(observation.leader_changes, len(voters)),
         *check_memory(members),
         *check_hanging_commits(members, leader),
         *check_disk_latencies(members),
@@ -136,6 +142,8 @@ def _member_health(
     is_cut_off = observation.has_quorum and _lacks_leader(member, observation, leader)
     if status is None:
         state = _state_without_status(member, observation, leader)
+        if _is_busy_defragmenting(member, state, observation):
+            state = State.DEFRAGMENTING
         return MemberHealth(member, state, is_leader, is_cut_off=is_cut_off)
     newest = max(other.status.raft_index for other in observation.members if other.status)
     raft_lag = newest - status.raft_index
@@ -157,6 +165,14 @@ def _member_health(
     }
     state = next((state for state, applies in states.items() if applies), State.HEALTHY)
     return MemberHealth(member, state, is_leader, raft_lag, tuple(notes), is_cut_off, is_stuck)
+
+
+def _is_busy_defragmenting(member: Member, state: State, observation: Observation) -> bool:
+    """Whether a defragmentation explains why the member has returned no status. It doesn't if the
+    member has crashed: then its peers report it as down, or it refuses connections."""
+    if not (observation.defragmentation and observation.defragmentation.is_of(member)):
+        return False
+    return state is State.UNREACHABLE or (state is State.UNKNOWN and member.failure == "timed out")
 
 
 def _lacks_leader(member: Member, observation: Observation, leader: Member | None) -> bool:

@@ -30,6 +30,7 @@ from kvserver.admin.health.activity import (
 from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.latency_checks import SLOW_WRITE_FINDINGS
+from kvserver.admin.health.leader_changes import check_average_changes
 from kvserver.admin.health.log_progress import PENDING_WRITE_METRICS, STUCK_SECONDS, PendingWrites
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
@@ -38,9 +39,11 @@ from kvserver.admin.health.metrics import (
     ELECTION_TIMEOUT,
     LAST_REPAIR,
     LATENCIES,
+    LEADER_CHANGES,
     MEMORY_SHORTAGE,
     QUOTA,
     RETENTION_MIN,
+    STARTED,
     VERSION,
     Metrics,
     read_member_metrics,
@@ -81,6 +84,8 @@ METRICS = (
     VERSION,
     COMPACTED,
     AUTO_COMPACTION,
+    LEADER_CHANGES,
+    STARTED,
     *LINK_AND_DISK_METRICS,
     *PENDING_WRITE_METRICS,
     *LATENCIES.values(),
@@ -116,6 +121,7 @@ def examine(client: Client, seconds: float, cluster_id: int = 0) -> Health:
     first_readings = [sampler.readings[0] for sampler in samplers if sampler.readings]
     findings = [
         *health.findings,
+        *check_average_changes(first_readings, health.voters, observation.wall_seconds),
         *_check_samples(samplers, health),
         *check_compaction(health.revision, first_readings),
         *(exposure.result() if exposure and not health.are_writes_waiting else ()),

@@ -150,6 +150,19 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
+class Defragmentation:
+    """A defragmentation that was requested from a member, at `endpoint`."""
+
+    member_id: int
+    endpoint: str
+
+    def is_of(self, member: Member) -> bool:
+        """Whether `member` is the one being defragmented. If no member responds, the IDs may be
+        unknown, so the endpoint decides."""
+        return member.id == self.member_id if member.id else self.endpoint in member.endpoints
+
+
+@dataclass(frozen=True, slots=True)
 class Observation:
     """The members of a cluster, and the evidence about its quorum."""
 
@@ -173,3 +186,8 @@ class Observation:
     wall_seconds: float = 0.0
     stuck_ids: frozenset[int] = frozenset()
     """The voters whose commit index is behind, and has stayed the same for several polls."""
+    leader_changes: int = 0
+    """The number of leader changes in the last 15 minutes, if the caller has recorded them."""
+    defragmentation: Defragmentation | None = None
+    """The caller's unfinished defragmentation of an etcd member, which explains why that member
+    doesn't respond."""

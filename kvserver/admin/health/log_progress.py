@@ -5,8 +5,9 @@ voter is "behind" if its commit index is lower than the leader's. It is "stuck" 
 at the same index, for STUCK_SECONDS.
 
 If all logs stop, as they do with a wrong MTU, no voter is behind, and the cluster looks idle. Only
-the members' metrics show that writes are waiting (`PendingWrites`). A write that was lost in a
-failover looks the same until the next commit, so callers should send a request through Raft."""
+the members' metrics show that writes are waiting or have timed out (`PendingWrites`). A write that
+was lost in a failover looks the same until the next commit, so callers should send a request
+through Raft."""
 
 from __future__ import annotations
 
@@ -14,10 +15,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from kvserver.admin.health.facts import Member, WaitingWrites
-from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
+from kvserver.admin.health.metrics import APPLIED, COMMITTED, FAILED, HAS_LEADER, PENDING, Metrics
 
 STUCK_SECONDS = 10.0
-PENDING_WRITE_METRICS = (HAS_LEADER, COMMITTED, APPLIED, PENDING)
+READINGS_MIN = 2
+PENDING_WRITE_METRICS = (HAS_LEADER, COMMITTED, APPLIED, PENDING, FAILED)
 
 
 class LogProgress:
@@ -65,23 +67,36 @@ class PendingWrites:
     """How many readings at this commit index have shown such writes."""
     since_seconds: float = 0.0
     """The monotonic time of the first of these readings."""
+    failed: float | None = None
+    """The member's count of failed writes in the latest reading; None before the first reading."""
+    failed_before: float = 0.0
+    """That count in the last reading before the commit index had its current value."""
 
     def followed_by(self, metrics: Metrics, now_seconds: float) -> PendingWrites:
         """Add a reading. Writes don't count if they wait for a leader, or for entries to be
         applied, as they do during etcd's defragmentation."""
         commit_index = int(metrics.total(COMMITTED))
+        failed = metrics.total(FAILED)
         if not metrics.total(HAS_LEADER) or metrics.total(APPLIED) < commit_index:
-            return PendingWrites(commit_index)
-        earlier = self
-        if commit_index != self.commit_index or not self.readings:
-            earlier = PendingWrites(commit_index, since_seconds=now_seconds)
-        if not metrics.total(PENDING):
-            return earlier
-        return replace(earlier, readings=earlier.readings + 1)
+            return PendingWrites(commit_index, failed=failed, failed_before=failed)
+        has_committed = commit_index != self.commit_index
+        current = replace(self, failed=failed)
+        if has_committed:
+            failed_before = failed if self.failed is None else self.failed
+            current = PendingWrites(commit_index, failed=failed, failed_before=failed_before)
+        if not current.readings:
+            current = replace(current, since_seconds=now_seconds)
+        if not has_committed and failed > current.failed_before:
+            # A write times out after a few seconds, so a single write may never be seen pending.
+            # It may still block the log, because nothing has been committed between two readings.
+            return replace(current, readings=max(READINGS_MIN, current.readings))
+        if metrics.total(PENDING):
+            return replace(current, readings=current.readings + 1)
+        return current
 
     def waiting(self, now_seconds: float) -> WaitingWrites | None:
         """Return how long the writes have waited. One reading isn't enough, because a member
         doesn't read its metrics at one moment, so the write may just have been committed."""
-        if self.readings < 2:
+        if self.readings < READINGS_MIN:
             return None
         return WaitingWrites(self.commit_index, now_seconds - self.since_seconds)

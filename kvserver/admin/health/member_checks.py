@@ -71,6 +71,13 @@ NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
         "{names} {be} getting a new copy of the data",
         "Keep the other members running until that is finished.",
     ),
+    State.DEFRAGMENTING: FindingTemplate(
+        "member-defragmenting",
+        "{names} {be} being defragmented",
+        "{names} {be} being defragmented",
+        "An etcd member serves no requests until its defragmentation has finished. Don't restart "
+        "{them}.",
+    ),
     State.NOT_STARTED: FindingTemplate(
         "member-not-started",
         "Member not started",
@@ -109,7 +116,8 @@ def check_members_without_status(
         title = template.title.format_map(words)
         summary = template.summary.format_map(words)
         advice = template.advice.format_map(words)
-        if reasons := sorted({row.member.failure for row in group if row.member.failure}):
+        reasons = sorted({row.member.failure for row in group if row.member.failure})
+        if reasons and key is not State.DEFRAGMENTING:
             summary += f" ({'; '.join(reasons)})"
         first = group[0].member
         command = ""

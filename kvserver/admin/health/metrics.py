@@ -42,6 +42,8 @@ HAS_LEADER = "etcd_server_has_leader"
 COMMITTED = "etcd_server_proposals_committed_total"
 APPLIED = "etcd_server_proposals_applied_total"
 PENDING = "etcd_server_proposals_pending"
+FAILED = "etcd_server_proposals_failed_total"
+LEADER_CHANGES = "etcd_server_leader_changes_seen_total"
 REQUESTS = "grpc_server_handled_total"
 REQUEST_TIMES = {
     "etcd_server_request_duration_seconds": "type",

@@ -52,6 +52,8 @@ class State(StrEnum):
     REPAIRING = "repairing"
     UNREACHABLE = "unreachable"
     """The member is running, but this client can't reach it."""
+    DEFRAGMENTING = "being defragmented"
+    """The etcd member still takes part in Raft, but serves no clients."""
     REJECTED = "not authenticated"
     UNKNOWN = "not responding"
 

@@ -14,7 +14,7 @@ import pytest
 
 from console.cluster_api import member_metrics
 from kvserver.admin.health import doctor_checks, quorum_checks
-from kvserver.admin.health.metrics import APPLIED, COMMITTED, HAS_LEADER, PENDING, Metrics
+from kvserver.admin.health.metrics import APPLIED, COMMITTED, FAILED, HAS_LEADER, PENDING, Metrics
 from kvserver.admin.health.model import Health, Severity
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2
@@ -26,8 +26,11 @@ Script = Callable[[int], Metrics]
 """Returns m1's metrics at a second."""
 
 
-def metrics(pending: int, committed: int = INDEX, unapplied: int = 0, leader: int = 1) -> Metrics:
+def metrics(
+    pending: int, committed: int = INDEX, unapplied: int = 0, leader: int = 1, failed: int = 0
+) -> Metrics:
     values = {
+        FAILED: failed,
         PENDING: pending,
         COMMITTED: committed,
         APPLIED: committed - unapplied,
@@ -110,6 +113,37 @@ def test_console_remembers_waiting_writes_after_their_clients_gave_up(monkeypatc
     assert console_health(
         [metrics(1)] * 2 + [metrics(0)] * 5, INDEX, monkeypatch
     ).are_writes_waiting
+
+
+@pytest.mark.parametrize(
+    "earlier", [metrics(0), metrics(0, INDEX - 1)], ids=["quiet", "right after a commit"]
+)
+def test_console_notices_a_single_write_that_timed_out_between_two_readings(
+    earlier: Metrics, monkeypatch
+) -> None:
+    readings = [earlier, *[metrics(0, failed=1)] * 3]
+    assert console_health(readings, INDEX, monkeypatch).are_writes_waiting
+
+
+def test_write_that_was_lost_in_a_failover_is_probed_before_it_is_reported(monkeypatch) -> None:
+    readings = [metrics(1, INDEX - 1), metrics(0, failed=1), metrics(0, failed=1)]
+    health = console_health(readings, INDEX, monkeypatch)
+    assert quorum_checks.with_waiting_writes(health.rows, seconds_min=0) and not health.problems
+    readings += [metrics(0, INDEX + 1, failed=1)] * 4  # the probe was committed
+    health = console_health(readings, INDEX + 1, monkeypatch)
+    assert not quorum_checks.with_waiting_writes(health.rows, seconds_min=0)
+
+
+@pytest.mark.parametrize(
+    "readings",
+    [
+        pytest.param([metrics(0, failed=5)] * 4, id="old failures"),
+        pytest.param([metrics(0, INDEX - 3 + n, failed=n) for n in range(4)], id="busy"),
+    ],
+)
+def test_failed_writes_of_a_healthy_cluster_cause_no_probe(readings, monkeypatch) -> None:
+    health = console_health(readings, INDEX, monkeypatch)
+    assert not quorum_checks.with_waiting_writes(health.rows, seconds_min=0)
 
 
 async def test_doctor_needs_no_other_writer_to_find_that_nothing_is_committed(

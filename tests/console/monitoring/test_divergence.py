@@ -23,10 +23,12 @@ GAP, LAG = {"revision": 48}, {"revision": 48, "applied_index": 98}
     ],
     ids=["lag needs no reads", "status during a write", "lost writes until the repair"],
 )
-def test_different_revisions_are_reported_only_after_reads_prove_them(monkeypatch, polls) -> None:
+def test_different_revisions_are_reported_only_after_reads_prove_them(
+    db, monkeypatch, polls
+) -> None:
     client = SimpleNamespace(with_options=lambda **_: client)
     monkeypatch.setattr(Reader, "_client", client)
-    monkeypatch.setattr(Reader, "health", lambda _: health)
+    monkeypatch.setattr(Reader, "health", lambda *_: health)
     sampler, cluster = Sampler(), Cluster(pk=1, endpoints="http://m1:2379")
     for status, reads, is_corrupt in polls:
         health = health_of([responding(1), responding(2, **status)])

@@ -17,9 +17,9 @@ def at(revision: int) -> Health:
     return health_of([responding(1, revision=revision)])
 
 
-def test_wiped_only_member_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wiped_only_member_is_reported(db, monkeypatch: pytest.MonkeyPatch) -> None:
     polls = [at(50), health_of([silent(1)]), at(1), at(1)]
-    reader = SimpleNamespace(health=lambda: polls.pop(0))
+    reader = SimpleNamespace(health=lambda *events: polls.pop(0))
     monkeypatch.setattr("console.monitoring.sampler.Reader", lambda cluster: reader)
     sampler, cluster = Sampler(), Cluster(pk=1, endpoints="http://m1:2379")
     while polls:

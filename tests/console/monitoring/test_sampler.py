@@ -1,32 +1,268 @@
-"""What the sampler concludes from earlier polls."""
+"""What the overview and the alerts conclude from earlier polls, and from the console's records."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+from datetime import timedelta
+from time import time
+from types import SimpleNamespace
+
+import pytest
+from django.urls import reverse
+from django.utils.timezone import now
+
 from console.cluster_api import Reader
-from console.models import Cluster
-from console.monitoring.sampler import Poll, Sampler
+from console.domain.alerts import CHECKS_MIN
+from console.domain.maintenance.plan import Sizes
+from console.domain.roles import Role
+from console.jobs import runner, worker
+from console.jobs.maintenance.free_space import HEALTH_CHECKS_MAX, Requests, space_steps
+from console.models import Account, Alert, Cluster, Job
+from console.monitoring.alerts import check_clusters
+from console.monitoring.recorder import record
+from console.monitoring.sampler import Poll, sampler
 from console.pages.overview.context import member_row
 from kvserver.admin.health.diagnosis import diagnose
-from kvserver.admin.health.facts import Observation
+from kvserver.admin.health.facts import Member, Observation, Server
+from kvserver.admin.health.model import Health, State
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import states
 from tests.support.members.observations import health_of, responding, silent
 
 
-def test_member_that_stops_responding_is_not_blamed_on_a_tunnel(monkeypatch) -> None:
-    sampler, cluster = Sampler(), Cluster(pk=1, endpoints="http://m1:2379")
-    connected = dict.fromkeys((1, 2, 3), True)
-    polls = (
-        diagnose(Observation((responding(1), responding(2), third), True, peers=connected))
-        for third in (responding(3), silent(3))
-    )
-    monkeypatch.setattr(Reader, "health", lambda reader: next(polls))
-    sampler.poll(cluster)
-    sampler.forget(cluster)
-    [finding] = sampler.poll(cluster).health.problems
-    assert finding.title == "m3 stopped responding"
-    assert "tunnel" not in finding.advice
+class FakeMembers:
+    """The members that the console's polls find. Silent members are connected to their peers,
+    unless they are in `down`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.members = [responding(1), responding(2), responding(3)]
+        self.down: set[int] = set()
+
+    def health(self, leader_changes: int = 0, defragmentation=None) -> Health:
+        has_quorum = any(member.status for member in self.members)
+        peers = {member.id: member.id not in self.down for member in self.members if has_quorum}
+        observation = Observation(tuple(self.members), has_quorum, peers=peers)
+        return diagnose(
+            replace(observation, leader_changes=leader_changes, defragmentation=defragmentation)
+        )
+
+    def poll(self) -> Poll:
+        sampler.forget(self.cluster)
+        return sampler.poll(self.cluster)
+
+    def alerts(self) -> list[Alert]:
+        self.poll()
+        for _ in range(CHECKS_MIN):
+            check_clusters()
+        return list(Alert.objects.firing())
+
+    def overview(self, account: Account) -> str:
+        self.poll()
+        return browser_of(account).get(reverse("overview_live", args=["far"])).text
+
+
+@pytest.fixture
+def fake(db, monkeypatch) -> FakeMembers:
+    fake = FakeMembers(Cluster.objects.create(slug="far", name="far", endpoints="http://m1:2379"))
+    monkeypatch.setattr(Reader, "health", lambda reader, *events: fake.health(*events))
+    return fake
+
+
+@pytest.fixture
+def operator(fake: FakeMembers) -> Account:
+    return make_account("olga", fake.cluster, Role.OPERATOR)
+
+
+def test_member_that_hangs_raises_an_alert(fake) -> None:
+    fake.poll()
+    fake.members[2] = silent(3)
+    [alert] = fake.alerts()
+    assert alert.title == "m3 stopped responding"
+    assert "tunnel" not in alert.text
+
+
+def test_member_at_a_configured_endpoint_that_hangs_from_the_start_raises_an_alert(fake) -> None:
+    fake.members[0] = silent(1, endpoints=("http://m1:2379",))
+    assert "No response from m1" in [alert.title for alert in fake.alerts()]
+
+
+@pytest.mark.parametrize(("down", "kinds"), [(set(), []), ({3}, ["member-down"])])
+def test_member_behind_a_tunnel_raises_an_alert_only_if_it_is_down(fake, down, kinds) -> None:
+    fake.members[1:] = [silent(2), silent(3)]
+    fake.down = down
+    assert [alert.kind for alert in fake.alerts()] == kinds
+
+
+def test_alert_about_a_hanging_member_leaves_out_a_member_behind_a_tunnel(fake) -> None:
+    fake.members[1] = silent(2)
+    fake.poll()
+    fake.members[2] = silent(3)
+    assert [alert.title for alert in fake.alerts()] == ["m3 stopped responding"]
+
+
+def test_load_balancer_that_switches_to_another_member_raises_no_alert(fake) -> None:
+    fake.members[1:] = [silent(2), silent(3)]
+    fake.poll()
+    fake.members[:2] = [silent(1), replace(responding(2), reached_at="http://m1:2379")]
+    assert fake.alerts() == []
+
+
+def test_no_failure_is_tolerated_if_only_a_quorum_is_running_behind_a_tunnel(
+    fake, operator
+) -> None:
+    fake.members[1:] = [silent(2), silent(3)]
+    assert 'data-fact="survives"' not in fake.overview(operator)
+    fake.down = {3}
+    page = fake.overview(operator)
+    assert 'data-fact="survives">0<' in page
+    assert "Writes may stop if another member fails." in page
 
 
 def test_member_is_not_blamed_for_the_problem_of_a_member_with_the_same_name() -> None:
     health = health_of([responding(1), responding(3), silent(4, name="m3")])
     poll = Poll(health, {}, {})
     assert [len(member_row(row, poll).problems) for row in health.rows] == [0, 0, 1]
+
+
+def elect(fake: FakeMembers, terms: range, age_seconds: int = 0) -> None:
+    for term in terms:
+        health = health_of(responding(number, raft_term=term) for number in (1, 2, 3))
+        record(fake.cluster, health, int(time()) - age_seconds)
+
+
+def test_fourth_leader_change_within_15_minutes_is_reported(fake, operator) -> None:
+    elect(fake, range(1, 9), age_seconds=16 * 60)
+    elect(fake, range(9, 12))  # as many changes as a rolling restart can cause
+    assert fake.alerts() == []
+    elect(fake, range(12, 13))
+    assert [alert.title for alert in fake.alerts()] == ["Frequent leader changes"]
+    assert "changed 4 times" in fake.overview(operator)
+
+
+def test_leader_changes_are_counted_when_terms_repeat_after_a_restore(fake) -> None:
+    elect(fake, range(1, 9), age_seconds=16 * 60)
+    elect(fake, range(1, 5))
+    assert fake.poll().health.has_finding("leader-changes")
+
+
+class FakeRequests(Requests):
+    """Reads the health as a real job does, but calls `during` instead of defragmenting, and
+    `paused` instead of waiting."""
+
+    def __init__(self, cluster: Cluster, during=lambda: None, paused=lambda: None) -> None:
+        super().__init__(cluster)
+        self._during = during
+        self._paused = paused
+
+    def defragment(self, member: Member, compacted: int, report: object) -> Sizes:
+        self._during()
+        return Sizes(1, 1)
+
+    def pause(self, seconds: float) -> None:
+        self._paused()
+
+
+def defragment(fake: FakeMembers, account: Account, member: Member, **behavior) -> Job:
+    request = SimpleNamespace(cluster=fake.cluster, user=account, META={"REMOTE_ADDR": "192.0.2.1"})
+    job = worker.create(request, Job.Kind.SPACE, space_steps([member]), result={"despite": ["3"]})
+    runner.execute(job.pk, FakeRequests(fake.cluster, **behavior))
+    job.refresh_from_db()
+    return job
+
+
+def interrupt_defragmentation(fake: FakeMembers, account: Account) -> Job:
+    """Begin to defragment the last member, and restart the console while that member is busy."""
+    member = fake.members[-1]
+
+    def restart() -> None:
+        fake.members[-1] = silent(member.id, failure="timed out")
+        worker.mark_interrupted()
+        sampler._poll_states.clear()
+
+    job = defragment(fake, account, member, during=restart)
+    assert job.state == Job.State.INTERRUPTED
+    return job
+
+
+def test_overview_and_alert_link_to_the_job_that_defragments_a_member(fake, operator) -> None:
+    seen = []
+
+    def look() -> None:
+        fake.members[2] = silent(3, failure="timed out")
+        viewer = make_account("vera", fake.cluster, Role.VIEWER)
+        seen.extend([fake.overview(operator), fake.overview(viewer), fake.alerts()])
+
+    job_url = reverse(
+        "job", args=["far", defragment(fake, operator, responding(3), during=look).pk]
+    )
+    page, page_of_viewer, [alert] = seen
+    assert "m3 is being defragmented" in page and "frozen" not in page
+    assert job_url in page and job_url not in page_of_viewer
+    assert (alert.title, alert.path) == ("m3 is being defragmented", job_url)
+
+
+def test_keydeck_member_that_hangs_during_its_defragmentation_is_reported(fake, operator) -> None:
+    fake.members[2] = responding(3, server=Server.KEYDECK)
+    seen = []
+
+    def look() -> None:
+        seen.append(fake.overview(operator))
+        fake.members[2] = silent(3, failure="timed out")
+        seen.append(fake.overview(operator))
+
+    defragment(fake, operator, fake.members[2], during=look)
+    assert "Being defragmented" in seen[0] and "View job" in seen[0]
+    assert "m3 stopped responding" in seen[1]
+
+
+def test_new_job_waits_for_the_member_of_an_interrupted_job(fake, operator, monkeypatch) -> None:
+    interrupt_defragmentation(fake, operator)
+    monkeypatch.setattr(Reader, "quota_bytes", lambda reader, member: 0)
+    monkeypatch.setattr(Reader, "retained", lambda reader, keys: (50, 0))
+    monkeypatch.setattr(Reader, "replay_delays_writes", lambda reader: True)
+    page = browser_of(operator).get(reverse("free_space", args=["far"]), {"defragment": "on"})
+    assert "waits" in states(page) and "despite" not in states(page)
+    assert "--command-timeout=1h defrag" not in page.text
+    pauses = []
+
+    def paused() -> None:
+        pauses.append(Job.objects.first().steps[0]["detail"])
+        if len(pauses) > HEALTH_CHECKS_MAX:
+            fake.members[2] = responding(3)
+
+    assert defragment(fake, operator, responding(2), paused=paused).state == Job.State.DONE
+    assert set(pauses) == {"because m3 is still being defragmented"}
+
+
+def test_member_that_crashes_during_its_defragmentation_blocks_no_job(fake, operator) -> None:
+    interrupt_defragmentation(fake, operator)
+    fake.down = {3}
+    assert [alert.title for alert in fake.alerts()] == ["m3 is down"]
+    assert defragment(fake, operator, responding(2)).state == Job.State.DONE
+
+
+def test_member_that_hangs_after_its_defragmentation_is_reported(fake, operator) -> None:
+    interrupt_defragmentation(fake, operator)
+    fake.members[2] = responding(3)
+    fake.poll()
+    fake.members[2] = silent(3, failure="timed out")
+    assert [alert.title for alert in fake.alerts()] == ["m3 stopped responding"]
+
+
+def test_defragmentation_is_no_explanation_after_an_hour(fake, operator) -> None:
+    interrupt_defragmentation(fake, operator)
+    Job.objects.update(heartbeat_at=now() - timedelta(minutes=61))
+    assert fake.poll().health.rows[2].state is State.UNREACHABLE
+
+
+@pytest.mark.parametrize(
+    ("failure", "kind"), [("timed out", "member-defragmenting"), ("refused", "no-response")]
+)
+def test_only_member_is_recognized_by_its_endpoint_after_a_restart(
+    fake, operator, failure, kind
+) -> None:
+    fake.members = [responding(1)]
+    interrupt_defragmentation(fake, operator)
+    fake.members = [Member(0, "", False, ("http://m1:2379",), failure=failure)]
+    assert [alert.kind for alert in fake.alerts()] == [kind]

@@ -12,12 +12,12 @@ from console.domain.charts.series import (
     TimeSpan,
     answering,
     by_member,
+    check_growth,
     free_percent,
     max_over_members,
     predicted,
     rate,
     runs,
-    trend_findings,
     write_rate,
 )
 from kvserver.limits import REVISIONS_PER_SECOND
@@ -92,20 +92,11 @@ def test_database_growth_is_extrapolated_linearly() -> None:
     assert predicted(Line("x", ()), 1000) is None
 
 
-def trends(size: Line, change_ages: list[int]) -> list[str]:
-    return [finding.id for finding in trend_findings(size, 20_000, change_ages)]
-
-
-def test_four_leader_changes_within_15_minutes_are_reported() -> None:
-    assert trends(Line("size", ()), [10, 20, 30, 40]) == ["leader-changes"]
-    assert trends(Line("size", ()), [10, 20, 30, 1000]) == []
-
-
 def test_growth_towards_the_quota_is_reported() -> None:
     slots = range(0, GROWTH_WINDOW_SECONDS, 600)
     growing = Line("size", tuple((second, 1000 + second) for second in slots))
-    assert trends(growing, []) == ["database-growing"]
-    assert trends(Line("size", tuple((second, 1000) for second in slots)), []) == []
+    assert [finding.id for finding in check_growth(growing, 20_000)] == ["database-growing"]
+    assert not list(check_growth(Line("size", tuple((second, 1000) for second in slots)), 20_000))
 
 
 def test_member_that_missed_a_poll_is_not_counted_as_responding() -> None:

@@ -105,7 +105,7 @@ def test_cluster_is_not_checked_anonymously_before_the_etcd_sign_in(
     cluster.save()
     users: list[str] = []
 
-    def healthy(reader: Reader):
+    def healthy(reader: Reader, *events):
         users.append(reader.cluster.user_name)
         return health(replace(member(1), reached_at=cluster.endpoint_list[0]))
 
@@ -128,7 +128,7 @@ def test_recovery_opens_without_an_etcd_sign_in_and_warns_of_a_newer_backup(
         )
     users: list[str] = []
 
-    def down(reader: Reader):
+    def down(reader: Reader, *events):
         users.append(reader.cluster.user_name)
         return health_of([silent(1)])
 
@@ -145,7 +145,7 @@ def test_snapshot_from_the_future_is_not_shown_as_the_newest(dead: Cluster, monk
     for offset in (YEARS, timedelta(days=-3)):
         with clock_ahead(offset):
             newest = Snapshot.objects.create(cluster=dead, state=Snapshot.State.VERIFIED)
-    monkeypatch.setattr(Reader, "health", lambda reader: health_of([silent(1)]))
+    monkeypatch.setattr(Reader, "health", lambda reader, *events: health_of([silent(1)]))
     browser = browser_of(make_account("root"))
     assert browser.get(reverse("recovery", args=[dead.slug])).context["backup"] == newest
     assert [summary.backup_at for summary in summaries([dead])] == [newest.taken_at]

@@ -347,8 +347,8 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
     """Requests that need a quorum would otherwise wait until their deadline."""
     original_take = sampling.Sampler._take
 
-    def leaderless(self, cluster, slot):
-        found = original_take(self, cluster, slot)
+    def leaderless(*arguments):
+        found = original_take(*arguments)
         return replace(found, health=health_of([responding(1, leader_id=0)]))
 
     monkeypatch.setattr(sampling.Sampler, "_take", leaderless)
@@ -362,7 +362,9 @@ def test_concurrent_pages_share_one_cluster_status_poll(cluster: Cluster, monkey
     from console.monitoring import sampler as module
 
     calls = []
-    monkeypatch.setattr(module.Reader, "health", lambda self: calls.append(1) or health_of([]))
+    monkeypatch.setattr(
+        module.Reader, "health", lambda self, *events: calls.append(1) or health_of([])
+    )
     sampler = Sampler()
     for _ in range(20):
         sampler.poll(cluster)
@@ -396,7 +398,9 @@ def test_overview_shows_placeholders_while_members_are_slow(
     may_respond = threading.Event()
     original_health = sampling.Reader.health
     monkeypatch.setattr(
-        sampling.Reader, "health", lambda self: may_respond.wait(60) and original_health(self)
+        sampling.Reader,
+        "health",
+        lambda self, *events: may_respond.wait(60) and original_health(self, *events),
     )
     monkeypatch.setattr("console.pages.overview.views.WAIT_SECONDS", 0.01)
     sampling.sampler.forget(cluster)
