@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from time import time
 
@@ -43,7 +43,8 @@ SIGN_IN = Verdict(
 @dataclass(frozen=True, slots=True)
 class Writes:
     """A cluster's write rate in revisions per second: the current rate and a chart of the last
-    hour. `line` and `area` are the chart's SVG paths."""
+    hour. `line` and `area` are the chart's SVG paths. `rate` is None if there are no recent
+    samples, or if the cluster has no quorum."""
 
     rate: float | None
     line: str
@@ -103,6 +104,9 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     taken = verified.filter(taken_at__lte=datetime.now(UTC))  # a wrong clock may date one ahead
     backups = dict(taken.values_list("cluster").annotate(Max("taken_at")))
     writes = _write_rates(clusters)
+    for cluster, poll in polls.items():
+        if poll and not poll.health.has_quorum:
+            writes[cluster.pk] = replace(writes[cluster.pk], rate=None)
     found = [
         Summary(
             cluster,
@@ -186,5 +190,5 @@ def _write_rate_chart(revisions: dict[int, int], first: int, until: int) -> Writ
     first_x, _ = points[0].split(",")
     last_x, _ = points[-1].split(",")
     area = f"{line} L{last_x},{SPARK_HEIGHT} L{first_x},{SPARK_HEIGHT}Z"
-    complete = [slot for slot in rates if slot < until]  # the newest slot is still being sampled
-    return Writes(rates[max(complete or rates)], line, area)
+    # Prefer the last complete slot, because the newest slot is still being sampled.
+    return Writes(rates.get(until - 1, rates.get(until)), line, area)

@@ -10,6 +10,7 @@
   const EVENT_COLOURS = { leader: "text-3", gap: "text-3" };
   const BINARY_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
   const plots = new Map();
+  const newest = new WeakMap(); // the legend's values, by the chart's element
   let timeline;
   let zone;
 
@@ -95,8 +96,8 @@
 
   function create(element, { unit, lines, limits }, data) {
     // Without the pointer, the legend has the newest values.
-    const value = (plot, point, line, index) =>
-      format(index == null ? plot.data[line].findLast((each) => each != null) : point, unit);
+    const value = (_plot, point, line, index) =>
+      format(index == null ? newest.get(element)[line - 1] : point, unit);
     const line = (label, [name, dash], width) => ({
       label,
       dash,
@@ -181,6 +182,7 @@
       const limits = chart.limits.map(([, limit]) => times.map(() => limit));
       const data = [times, ...chart.lines.map(([, values]) => values), ...limits];
       const labels = [...chart.lines, ...chart.limits].map(([label]) => label).join("\n");
+      newest.set(element, [...chart.newest, ...chart.limits.map(([, limit]) => limit)]);
       if (plots.has(element) && element.dataset.drawn === labels) plots.get(element).setData(data);
       else {
         remove(element);

@@ -79,19 +79,25 @@ def fitted_span(first: int, until: int, oldest: int | None, slot_seconds_min: in
     return TimeSpan(first // slot * slot, (until // slot + 1) * slot, slot)
 
 
-def runs(seconds: Iterable[int], slot_seconds: int) -> list[tuple[int, int]]:
-    """Join adjacent time slots into periods, and return the start and end of each period. `seconds`
-    has the start times of the slots."""
-    periods: list[tuple[int, int]] = []
-    for second in sorted(seconds):
+def latest_span(now: int, seconds: int, slot_seconds: int) -> TimeSpan:
+    """Return the time range of `seconds` whose last slot contains the Unix time `now`."""
+    until = (now // slot_seconds + 1) * slot_seconds
+    return TimeSpan(until - seconds, until, slot_seconds)
+
+
+def runs(periods: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Join adjacent periods. Each of `periods` is (start, length in seconds), and each result is
+    (start, end)."""
+    joined: list[tuple[int, int]] = []
+    for second, seconds in sorted(periods):
         first = second
-        if periods:
-            previous_first, previous_until = periods[-1]
+        if joined:
+            previous_first, previous_until = joined[-1]
             if previous_until == second:
-                periods.pop()
+                joined.pop()
                 first = previous_first
-        periods.append((first, second + slot_seconds))
-    return periods
+        joined.append((first, second + seconds))
+    return joined
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +106,8 @@ class Line:
 
     name: str
     points: tuple[Point, ...]
+    member: str = ""
+    """The member's ID, if the chart has one line per member. Their names can be equal."""
 
     @property
     def largest(self) -> float:
@@ -122,7 +130,7 @@ def by_member(
         if value is not None:
             values[sample.member][sample.second] = value
     return [
-        Line(names[member], tuple((slot, values[member].get(slot)) for slot in span.slots))
+        Line(names[member], tuple((slot, values[member].get(slot)) for slot in span.slots), member)
         for member in sorted(names, key=lambda member: (names[member], member))
         if values[member] or (member and last_sampled[member] == max(last_sampled.values()))
     ]

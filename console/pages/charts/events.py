@@ -6,18 +6,21 @@ the measurements of one member in one slot."""
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from console.domain.charts.series import SlotSample, TimeSpan, runs
 from console.domain.values.decoders import arrows_in_order
-from console.models import Alert, AuditRow, Cluster, LeaderChange
+from console.models import Alert, AuditRow, Cluster, LeaderChange, Sample
 
 EVENTS_MAX = 60
 """The maximum number of events of each kind. The newest events are kept."""
+ALERT_DELAY_SECONDS = 30
+"""How long after a failed sample the alert about the same problem may begin."""
 MAINTENANCE_FILTER = (
     Q(action__in=("compact", "disarm alarm", "move leader")) | Q(action__contains=" member")
 ) & Q(outcome__in=(AuditRow.Outcome.DONE, AuditRow.Outcome.SENT))
@@ -37,6 +40,8 @@ class Event:
     name: str
     detail: str = ""
     is_ongoing: bool = False
+    is_estimated: bool = False
+    """Whether the period is only as exact as the interval between samples."""
 
     @property
     def is_problem(self) -> bool:
@@ -64,24 +69,35 @@ def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
     return _newest(events, "alerts")
 
 
-def sample_events(
-    samples: Sequence[SlotSample], span: TimeSpan, alerts: list[Event]
+def outage_events(
+    rows: QuerySet[Sample], samples: Sequence[SlotSample], alerts: Sequence[Event]
 ) -> list[Event]:
-    """Return the events that only the samples show: periods without samples, and outages of a
-    member. An outage is left out if one of `alerts` started at about the same time."""
+    """Return the periods in which a member didn't respond, except those for which one of `alerts`
+    started at about the same time.
+
+    The times come from the stored samples (`rows`), because a slot can be hours long."""
     names = {sample.member: sample.name for sample in samples if sample.is_up}
+    missed = defaultdict(list)
+    failed_rows = rows.filter(is_up=False, member__in=names)
+    for member, second, seconds in failed_rows.values_list("member", "second", "grain_seconds"):
+        missed[member].append((second, seconds))
     outages = []
-    for member, name in names.items():
-        down_at = (
-            sample.second for sample in samples if sample.member == member and sample.was_down
-        )
-        for first, until in runs(down_at, span.slot_seconds):
-            has_alert = any(abs(alert.first - first) <= 2 * span.slot_seconds for alert in alerts)
-            if not has_alert:
-                outages.append(Event(first, until, "warn", f"No response from {name}"))
+    for member, periods in missed.items():
+        sampled_seconds = dict(periods)
+        for first, until in runs(periods):
+            margin = sampled_seconds[first] + ALERT_DELAY_SECONDS
+            if not any(abs(alert.first - first) <= margin for alert in alerts):
+                name = f"No response from {names[member]}"
+                outages.append(Event(first, until, "warn", name, is_estimated=True))
+    return _newest(outages, "outages")
+
+
+def gap_events(samples: Sequence[SlotSample], span: TimeSpan) -> list[Event]:
+    """Return the periods without samples."""
     missing = set(span.slots[1:-1]) - {sample.second for sample in samples}
-    gaps = [Event(*run, "gap", "Not measured") for run in runs(missing, span.slot_seconds)]
-    return _newest(outages, "outages") + _newest(gaps, "periods without samples")
+    periods = runs((second, span.slot_seconds) for second in missing)
+    gaps = [Event(*period, "gap", "Not measured", is_estimated=True) for period in periods]
+    return _newest(gaps, "periods without samples")
 
 
 def change_events(cluster: Cluster, span: TimeSpan) -> list[Event]:

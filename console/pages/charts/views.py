@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from time import time
 from typing import Any
 
@@ -24,7 +24,7 @@ from console.domain.charts.series import Line, SlotSample, TimeSpan
 from console.domain.cluster.verdict import LINKS, MEMBERS
 from console.domain.roles import Role
 from console.models import Cluster, Sample
-from console.monitoring.sampler import sampler
+from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import (
     COARSE_SECONDS,
     FINE_KEPT_SECONDS,
@@ -32,7 +32,7 @@ from console.monitoring.thinning import (
     MAXIMA,
     by_slot,
 )
-from console.pages.charts.events import alert_events, change_events, sample_events
+from console.pages.charts.events import alert_events, change_events, gap_events, outage_events
 from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import page_url
@@ -50,6 +50,8 @@ SPANS = {
 """The time ranges that charts offer: label and duration in seconds."""
 DEFAULT_SPAN = "1h"
 TABLE_ROWS = 12
+CURRENT_SECONDS = 4 * FINE_SECONDS
+"""The age after which a sample no longer counts as current."""
 UNIX_SECONDS_MAX = 2**33
 OVERVIEW_CHARTS = 3
 """The number of charts on the overview page, which has room for one row."""
@@ -76,6 +78,8 @@ class Chart:
     unit: str
     lines: list[Line]
     limits: tuple[tuple[str, float], ...] = ()
+    newest: tuple[float | None, ...] = ()
+    """The value of each line that the legend shows while the pointer isn't over the chart."""
 
     @property
     def is_empty(self) -> bool:
@@ -91,7 +95,9 @@ class Chart:
             values = [None if value is None else round(value, 2) for _, value in line.points]
             lines.append((line.name, values))
         limits = [(name, limit) for name, limit in self.limits if 0 < limit <= 4 * largest]
-        return json.dumps({"unit": self.unit, "lines": lines, "limits": limits})
+        return json.dumps(
+            {"unit": self.unit, "lines": lines, "limits": limits, "newest": self.newest}
+        )
 
     @property
     def rows(self) -> list[tuple[int, list[str]]]:
@@ -145,28 +151,29 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     first = max(first, until - span_seconds_max)
     is_zoomed = bool(chosen.get("first"))
     span = _span_of(cluster, first, until, now=now, is_zoomed=is_zoomed)
-    slot_samples = samples(cluster, span)
+    includes_now = span.until > now
+    poll = sampler.latest(with_stored_user(cluster) if cluster.is_monitored else cluster)
+    slot_samples = _with_removed_marked(samples(cluster, span), poll)
     events = alert_events(cluster, first, until)
-    events += sample_events(slot_samples, span, events) + change_events(cluster, span)
+    events += outage_events(_rows_in(cluster, span), slot_samples, events)
+    events += gap_events(slot_samples, span) + change_events(cluster, span)
     events.sort(key=lambda event: -event.first)
-    size = series.max_over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
-    quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
-    sampled_cluster = with_stored_user(cluster) if cluster.is_monitored else cluster
-    latest = None if "embedded" in request.GET else sampler.latest(sampled_cluster)
-    poll = sampler.latest(sampled_cluster)
-    growth_limit = 0 if poll and poll.health.is_growth_bounded else quota
+    growth_limit = 0 if poll and poll.health.is_growth_bounded else _quota_bytes(slot_samples)
     findings = [
-        *(latest.health.problems if latest else ()),
-        *series.check_growth(size, growth_limit),
+        *(poll.health.problems if poll and "embedded" not in request.GET else ()),
+        *series.check_growth(_file_sizes(slot_samples, span), growth_limit),
     ]
+    charts = _charts(slot_samples, span, member)
+    if includes_now:  # the last slot may be hours long, so use the latest samples instead
+        end = series.latest_span(now, CURRENT_SECONDS, FINE_SECONDS)
+        charts = _with_newest(charts, samples(cluster, end), end, member)
+    else:
+        charts = _with_newest(charts, slot_samples, span, member)
     if member:
-        charts = member_charts([sample for sample in slot_samples if sample.member == member], span)
         url = page_url(cluster, "member", member=member, span=span_name)
     else:
-        charts = charts_of(slot_samples, span, size, quota)
         url = page_url(cluster, "over_time", span=span_name)
     marks = [asdict(event) for event in events if event.kind != "omitted"]
-    includes_now = span.until > now
     return {
         "charts_url": url,
         "span_name": span_name,
@@ -200,9 +207,12 @@ def _sample_rows(cluster: Cluster) -> QuerySet[Sample]:
     return Sample.objects.filter(cluster=cluster, grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS))
 
 
+def _rows_in(cluster: Cluster, span: TimeSpan) -> QuerySet[Sample]:
+    return _sample_rows(cluster).filter(second__gte=span.first, second__lt=span.until)
+
+
 def samples(cluster: Cluster, span: TimeSpan) -> list[SlotSample]:
     """Return one sample for each member and time slot, with the maximum of each metric."""
-    rows = _sample_rows(cluster).filter(second__gte=span.first, second__lt=span.until)
     return [
         SlotSample(
             second=row["slot"] * span.slot_seconds,
@@ -211,15 +221,51 @@ def samples(cluster: Cluster, span: TimeSpan) -> list[SlotSample]:
             was_down=row["up"] < row["count"],
             **{name: row[name] for name in MAXIMA},
         )
-        for row in by_slot(rows, span.slot_seconds)
+        for row in by_slot(_rows_in(cluster, span), span.slot_seconds)
     ]
 
 
-def charts_of(
-    slot_samples: list[SlotSample], span: TimeSpan, size: Line, quota: int
+def _with_removed_marked(slot_samples: list[SlotSample], poll: Poll | None) -> list[SlotSample]:
+    """Add "(removed)" to the names of former members, because a replacement may reuse the name."""
+    if poll is None or not poll.health.has_member_list:
+        return slot_samples
+    current = {row.member.hex_id for row in poll.health.rows}
+    return [
+        sample if sample.member in current else replace(sample, name=f"{sample.name} (removed)")
+        for sample in slot_samples
+    ]
+
+
+def _with_newest(
+    charts: list[Chart], slot_samples: list[SlotSample], span: TimeSpan, member: str
 ) -> list[Chart]:
-    """The charts of the whole cluster. `size` is the size of the largest database file over time,
-    and `quota` is its limit in bytes."""
+    """Give each chart the values of its lines in the last slot of `span` that was sampled. A member
+    that was down or removed at that time has no value."""
+    last = max((sample.second for sample in slot_samples), default=span.first)
+    result = []
+    for chart, source in zip(charts, _charts(slot_samples, span, member), strict=True):
+        values = {line.member or line.name: dict(line.points)[last] for line in source.lines}
+        newest = tuple(values.get(line.member or line.name) for line in chart.lines)
+        result.append(replace(chart, newest=newest))
+    return result
+
+
+def _charts(slot_samples: list[SlotSample], span: TimeSpan, member: str) -> list[Chart]:
+    if member:
+        return member_charts([sample for sample in slot_samples if sample.member == member], span)
+    return cluster_charts(slot_samples, span)
+
+
+def _file_sizes(slot_samples: list[SlotSample], span: TimeSpan) -> Line:
+    return series.max_over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
+
+
+def _quota_bytes(slot_samples: list[SlotSample]) -> int:
+    return max((sample.db_quota_bytes for sample in slot_samples), default=0)
+
+
+def cluster_charts(slot_samples: list[SlotSample], span: TimeSpan) -> list[Chart]:
+    """The charts of the whole cluster."""
 
     def by_member(field: str) -> list[Line]:
         return series.by_member(slot_samples, span, lambda sample: getattr(sample, field))
@@ -230,6 +276,7 @@ def charts_of(
     revisions = series.max_over_members(
         "Revisions", slot_samples, span, lambda sample: sample.revision
     )
+    quota = _quota_bytes(slot_samples)
     quota_thresholds = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
     free = series.by_member(slot_samples, span, series.free_percent)
     return [
@@ -240,7 +287,9 @@ def charts_of(
             by_member("fsync_ms"),
             SLOW_THRESHOLDS["fsync"],
         ),
-        Chart("Largest database", "bytes", [size, in_use], quota_thresholds),
+        Chart(
+            "Largest database", "bytes", [_file_sizes(slot_samples, span), in_use], quota_thresholds
+        ),
         Chart("Reachable members", "", [series.answering("Members", slot_samples, span)]),
         Chart("Revisions per second", "", [series.rate(revisions, span.slot_seconds)]),
         Chart("Apply lag (entries)", "", by_member("applied_lag")),

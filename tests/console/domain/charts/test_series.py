@@ -81,7 +81,7 @@ def test_revisions_that_a_restore_skips_are_not_counted_as_writes() -> None:
 
 
 def test_adjacent_slots_are_joined_into_periods() -> None:
-    assert runs([40, 0, 10], 10) == [(0, 20), (40, 50)]
+    assert runs([(40, 10), (0, 20), (20, 10)]) == [(0, 30), (40, 50)]
 
 
 def test_database_growth_is_extrapolated_linearly() -> None:
