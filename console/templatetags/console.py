@@ -390,6 +390,17 @@ def under(context: Context, keys: KeyRange) -> SafeString | str:
 
 
 @register.filter
+def shorten_middle(name: str, length_max: int) -> SafeString | str:
+    """Shorten a long name in the middle, because host names can differ at either end. The full name
+    is shown as a tooltip."""
+    if len(name) <= length_max:
+        return name
+    end_length = length_max // 3
+    start = name[: length_max - end_length - 1]
+    return format_html('<span title="{}">{}…{}</span>', name, start, name[-end_length:])
+
+
+@register.filter
 def words(text: str) -> list[str]:
     return text.split()
 

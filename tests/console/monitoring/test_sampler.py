@@ -266,3 +266,9 @@ def test_only_member_is_recognized_by_its_endpoint_after_a_restart(
     interrupt_defragmentation(fake, operator)
     fake.members = [Member(0, "", False, ("http://m1:2379",), failure=failure)]
     assert [alert.kind for alert in fake.alerts()] == [kind]
+
+
+def test_overview_shortens_a_long_host_name_in_the_middle(fake, operator) -> None:
+    name = "ip-10-120-33-217.eu-central-1.compute.internal-<b>"
+    fake.members[0] = replace(responding(1), name=name)
+    assert fake.overview(operator).count(">ip-10-120-33-217.…rnal-&lt;b&gt;</span>") == 2
