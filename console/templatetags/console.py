@@ -396,7 +396,7 @@ def shorten_middle(name: str, length_max: int) -> SafeString | str:
     if len(name) <= length_max:
         return name
     end_length = length_max // 3
-    start = name[: length_max - end_length - 1]
+    start = name[: length_max - end_length - 1].rstrip(".")
     return format_html('<span title="{}">{}…{}</span>', name, start, name[-end_length:])
 
 
