@@ -26,6 +26,9 @@ BACKUP_OVERDUE = "backup-overdue"
 BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
 PART_OF_OUTAGE = ("member-down", "member-unknown", "member-unreachable", "election")
 """Findings that raise no separate alert while there is an alert about the quorum."""
+FIRE_AT_ONCE = ("database-full", "leader-changes")
+"""Findings that need no confirmation by further checks. Keydeck may clear a NOSPACE alarm before
+the next check, and leader changes have already been counted over many samples."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +80,7 @@ def cluster_problems(health: Health, defragmenting_job_id: int = 0) -> list[Prob
         worst = findings[0]
         text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()
         _, page = LINKS.get(kind, MEMBERS)
-        # Report a full database at once, because Keydeck may clear the alarm before the next check.
-        checks_min = 1 if kind == "database-full" else CHECKS_MIN
+        checks_min = 1 if kind in FIRE_AT_ONCE else CHECKS_MIN
         members = tuple(
             dict.fromkeys(member.label for finding in findings for member in finding.members)
         )

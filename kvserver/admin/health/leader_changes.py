@@ -1,7 +1,8 @@
 """Reports frequent leader changes. It does no I/O.
 
-The console records each change, so it can count the recent ones (`check_recent_changes`). `kvctl
-doctor` has no history, and uses the members' counters instead (`check_average_changes`)."""
+The console records the changes that its samples show, so it can count the recent ones
+(`check_recent_changes`). `kvctl doctor` has no history, and uses the members' counters instead
+(`check_average_changes`)."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ def _warning(summary: str) -> Finding:
 def check_recent_changes(changes: int, voters: int) -> Iterator[Finding]:
     """Report if `changes`, the number of leader changes in the last 15 minutes, is too high."""
     if _is_frequent(changes, voters):
-        yield _warning(f"The leader has changed {changes} times in the last 15 minutes.")
+        yield _warning(f"The leader has changed at least {changes} times in the last 15 minutes.")
 
 
 def check_average_changes(

@@ -137,7 +137,7 @@ def test_fourth_leader_change_within_15_minutes_is_reported(fake, operator) -> N
     assert fake.alerts() == []
     elect(fake, range(12, 13))
     assert [alert.title for alert in fake.alerts()] == ["Frequent leader changes"]
-    assert "changed 4 times" in fake.overview(operator)
+    assert "changed at least 4 times" in fake.overview(operator)
 
 
 def test_leader_changes_are_counted_when_terms_repeat_after_a_restore(fake) -> None:
@@ -271,4 +271,4 @@ def test_only_member_is_recognized_by_its_endpoint_after_a_restart(
 def test_overview_shortens_a_long_host_name_in_the_middle(fake, operator) -> None:
     name = "ip-10-120-33-217.eu-central-1.compute.internal-<b>"
     fake.members[0] = replace(responding(1), name=name)
-    assert fake.overview(operator).count(">ip-10-120-33-217.…rnal-&lt;b&gt;</span>") == 2
+    assert fake.overview(operator).count(">ip-10-120-33-217…rnal-&lt;b&gt;</span>") == 2
