@@ -323,6 +323,11 @@ class WorkLimits:
     leaf_keys_max: int = 256
     """Maximum number of keys in a leaf of the key tree. A leaf that shrinks to a quarter of this
     number is merged with a neighbour."""
+    index_batch_bytes: int = 6_000_000
+    """How much of the keys is collected and sorted at a time when the key index is rebuilt. With
+    40-byte keys, a batch has about 80,000 records."""
+    index_step_records: int = 2000
+    """Records of a batch that are inserted per step, which takes about two milliseconds."""
     index_changes_max: int = 32_768
     """The number of recent key creations and deletions that the index remembers. With them, it can
     count the keys at a past revision without a scan."""

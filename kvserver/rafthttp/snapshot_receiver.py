@@ -330,6 +330,9 @@ class SnapshotReceiver:
             importer.add(table, pairs)
             if table == KEY.encode():
                 builder.add(pairs)
+                while builder.is_batch_full:
+                    builder.insert_step()
+                    await self._queue.next_turn()
             if (
                 backend.pending_bytes - flushing_bytes >= FLUSH_BYTES_MAX
                 or backend.pending_records >= self._limits.flush_records
@@ -337,6 +340,9 @@ class SnapshotReceiver:
                 await self._start_flush(backend, flushes)
                 flushing_bytes = backend.pending_bytes
             progress.update(backend.size_bytes + backend.pending_bytes, expected_bytes)
+        while not builder.is_complete:
+            builder.insert_step()
+            await self._queue.next_turn()
         return builder
 
     async def _start_flush(self, backend: FileBackend, flushes: _Flushes) -> None:

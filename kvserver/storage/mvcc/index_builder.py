@@ -1,47 +1,120 @@
 """Rebuilds the key index from the records in the backend, in one pass in revision order. This takes
 most of a member's startup time.
 
+The records are inserted in batches that are sorted by key. That is nearly twice as fast as
+inserting them one by one, because each leaf of the index stays in the CPU cache while it is
+changed.
+
 A running member builds the index of a leader's snapshot in short steps, so that it can still serve
 requests."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from struct import Struct
+from typing import Final
+
 from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.index import Index
-from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone
+from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, is_tombstone
 from kvserver.wire.key_value import key_of, numbers_of
+
+_TAIL: Final = Struct(f">{PUT_LENGTH}s2pqq")
+"""An entry of a batch is the key, followed by the revision, the tombstone mark (empty for a put),
+the create revision and the version. It is one byte string, because each part of a tuple would cause
+another cache miss.
+
+Sorting the entries keeps the revisions of each key in order, which is all that the index needs. The
+entries of a key that is a prefix of another key may end up between those of the other key."""
+_TAIL_BYTES: Final = _TAIL.size
+_pack_tail: Final = _TAIL.pack
+_unpack_tail: Final = _TAIL.unpack_from
 
 
 class IndexBuilder:
-    """Builds the key index from stored records, and collects the lease ID of each key. Pass all
-    records to `add` in revision order."""
+    """Builds the key index from stored records, and collects the lease ID of each key.
 
-    __slots__ = ("index", "leases", "newest_revision")
+    Pass all records to `add` in revision order, and call `insert_step` while `is_batch_full`. After
+    the last record, call `insert_step` until `is_complete`."""
+
+    __slots__ = (
+        "_batch",
+        "_batch_bytes",
+        "_inserted",
+        "_limits",
+        "index",
+        "leases",
+        "newest_revision",
+    )
 
     def __init__(self, limits: WorkLimits = WORK_LIMITS) -> None:
+        self._limits = limits
+        self._batch: list[bytes] = []
+        self._batch_bytes = 0
+        self._inserted = 0
+        """How many entries of the batch are already in the index."""
         self.index = Index(limits)
         self.leases: dict[bytes, int] = {}
         self.newest_revision: RevisionKey = b""
         """The revision of the last record."""
 
+    @property
+    def is_batch_full(self) -> bool:
+        return self._batch_bytes >= self._limits.index_batch_bytes
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether `index` contains all records that were added."""
+        return not self._batch
+
+    def add_all(self, slices: Iterable[list[Pair]]) -> None:
+        """Add all records and complete the index, without a pause."""
+        for pairs in slices:
+            self.add(pairs)
+            while self.is_batch_full:
+                self.insert_step()
+        while not self.is_complete:
+            self.insert_step()
+
     def add(self, pairs: list[Pair]) -> None:
-        index = self.index
+        assert not self._inserted, "the batch is only partly inserted"
+        batch = self._batch
         leases = self.leases
         for revision, record in pairs:
             key = key_of(record)
-            lease = 0
-            if is_tombstone(revision):
-                index.add_tombstone(key, revision)
-            else:
-                create_revision, version, lease = numbers_of(record)
-                index.add_put(key, revision, create_revision, version)
-            if lease:
+            mark = revision[PUT_LENGTH:] if is_tombstone(revision) else b""
+            create_revision, version, lease = numbers_of(record)
+            entry: bytes = key + _pack_tail(revision, mark, create_revision, version)
+            batch.append(entry)
+            self._batch_bytes += len(entry)
+            if lease and not mark:
                 leases[key] = lease
             elif leases:
                 leases.pop(key, None)
         if pairs:
             self.newest_revision = pairs[-1][0]
+
+    def insert_step(self) -> None:
+        """Insert the next entries of the batch into the index. The first step sorts the batch."""
+        batch = self._batch
+        index = self.index
+        if not self._inserted:
+            batch.sort()
+        end = min(len(batch), self._inserted + self._limits.index_step_records)
+        for position in range(self._inserted, end):
+            entry = batch[position]
+            key = entry[: len(entry) - _TAIL_BYTES]
+            revision, mark, create_revision, version = _unpack_tail(entry, len(key))
+            if mark:
+                index.add_tombstone(key, revision + mark)
+            else:
+                index.add_put(key, revision, create_revision, version)
+        self._inserted = end
+        if end == len(batch):
+            batch.clear()
+            self._batch_bytes = 0
+            self._inserted = 0
 
 
 class ReceivedIndex:

@@ -104,8 +104,8 @@ class Store:
         self.index.deletions.clear()
         if built is None:
             built = IndexBuilder(self.limits)
-            for pairs in self.backend.scan_all():
-                built.add(pairs)
+            built.add_all(self.backend.scan_all())
+        assert built.is_complete
         self.index = built.index
         self.leases = built.leases
         for key, lease in self.leases.items():  # spec/lease.md M2

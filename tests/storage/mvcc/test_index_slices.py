@@ -6,9 +6,12 @@ import gc
 import random
 import tracemalloc
 
+import pytest
+
+from kvserver.limits import WorkLimits
 from kvserver.storage.mvcc.index_builder import IndexBuilder
 from kvserver.storage.mvcc.key_tree import KeyTree
-from kvserver.storage.mvcc.revision import tombstone_key
+from kvserver.storage.mvcc.revision import revision_key, tombstone_key
 from tests.storage.mvcc.fakes import MemoryStore, flush
 
 KEYS = 12_000
@@ -29,26 +32,67 @@ def busy_store() -> MemoryStore:
     return kv_store
 
 
-def test_key_index_built_incrementally_equals_the_key_index_of_the_store() -> None:
-    kv_store = busy_store()
-    built = IndexBuilder()
-    for pairs in kv_store.backend.scan_all():
-        for first in range(0, len(pairs), 10):
-            built.add(pairs[first : first + 10])
+def rebuilt(kv_store: MemoryStore, limits: WorkLimits) -> IndexBuilder:
+    built = IndexBuilder(limits)
+    built.add_all([pair] for pairs in kv_store.backend.scan_all() for pair in pairs)
+    return built
+
+
+def assert_same_index(built: IndexBuilder, kv_store: MemoryStore) -> None:
     index = kv_store.store.index
     for actual, expected in ((built.index.live, index.live), (built.index.dead, index.dead)):
         for column in (KeyTree.keys, KeyTree.revisions, KeyTree.histories):
             assert column(actual, b"", None) == column(expected, b"", None)
     assert built.leases == kv_store.store.leases
+
+
+def test_key_index_built_incrementally_equals_the_key_index_of_the_store() -> None:
+    kv_store = busy_store()
+    built = rebuilt(kv_store, WorkLimits(index_batch_bytes=100_000))
+    assert_same_index(built, kv_store)
     assert built.newest_revision == tombstone_key(kv_store.store.revision, 0)
+
+
+@pytest.mark.parametrize("batch_bytes", [1, 100, 400, 1_000_000])
+def test_keys_that_are_prefixes_or_written_again_are_rebuilt(batch_bytes: int) -> None:
+    """The sizes give batches of one record, of a few records, and of all records. Some keys look
+    like another key followed by a revision, so that their entries are sorted between that key's."""
+    kv_store = MemoryStore(5)
+    names = [b"a", b"a\0", b"a\0\0", b"ab", b"a\xff"]
+    names += [b"a" + revision_key(main, 0) for main in (3, 20, 40)]
+    rng = random.Random(batch_bytes)
+    for name in names:
+        kv_store.put(name, lease=5)
+        kv_store.delete(name)
+        kv_store.put(name)
+    for name in rng.choices(names, k=200):
+        if rng.random() < 0.4:
+            kv_store.delete(name)
+        else:
+            kv_store.put(name, lease=rng.choice([0, 5]))
+    limits = WorkLimits(index_batch_bytes=batch_bytes, index_step_records=2)
+    assert_same_index(rebuilt(kv_store, limits), kv_store)
+
+
+def test_batch_is_inserted_in_steps_of_limited_size() -> None:
+    kv_store = MemoryStore()
+    for number in range(25):
+        kv_store.put(b"k%d" % number)
+    built = IndexBuilder(WorkLimits(index_step_records=10))
+    for pairs in kv_store.backend.scan_all():
+        built.add(pairs)
+    sizes = []
+    while not built.is_complete:
+        built.insert_step()
+        sizes.append(built.index.live.size)
+    assert sizes == [10, 20, 25]
 
 
 def test_store_can_use_a_key_index_that_was_built_in_advance() -> None:
     kv_store = busy_store()
     before = (kv_store.store.revision, kv_store.all(), kv_store.hash_kv())
     built = IndexBuilder()
-    for pairs in kv_store.backend.scan_all():
-        built.add(pairs)
+    built.add_all(kv_store.backend.scan_all())
     kv_store.leases.keys[5] = set()
     kv_store.store.restore(built)
     assert kv_store.store.index is built.index
