@@ -1,18 +1,20 @@
 """The time that operators wait: for a restore, a backup, a restart and a new member.
 
-The keys are loaded once, into etcd. In each round, both servers are restored from its snapshot as a
-cluster of one member with mutual TLS, on which the other operations then run.
+The keys are loaded once, into etcd. In each round, both servers restore its snapshot for one member
+of three, which is the usual case. The other operations then run on a restored cluster of one member
+with mutual TLS.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -80,7 +82,9 @@ def measure(kind: str, snapshot: Path, keys: int) -> dict[str, float]:
         first = cluster.new_member()
         stack.callback(first.kill)
         with timed("restore a snapshot"):
-            restore(kind, snapshot, first)
+            restore_one_of_three(kind, snapshot, directory / "restored")
+        shutil.rmtree(directory / "restored")
+        restore(kind, snapshot, first, [first])
         first.start()
         expect_keys(count(first), keys, f"the restored {kind}")
 
@@ -113,10 +117,19 @@ def save(cluster: Cluster, path: Path) -> None:
     run(etcd_release().etcdctl, *cluster.client_flags(), "snapshot", "save", path)
 
 
-def restore(kind: str, snapshot: Path, member: ServerProcess) -> None:
+def restore_one_of_three(kind: str, snapshot: Path, directory: Path) -> None:
+    cluster = Cluster(kind, directory, has_tls=False)
+    members = [cluster.new_member() for _ in range(3)]
+    restore(kind, snapshot, members[0], members)
+
+
+def restore(
+    kind: str, snapshot: Path, member: ServerProcess, members: Sequence[ServerProcess]
+) -> None:
+    initial_cluster = ",".join(f"{each.name}={each.peer_url}" for each in members)
     kvutl = [sys.executable, "-m", "kvserver.tools.kvutl"]
     tool = kvutl if kind == KEYDECK else [str(etcdutl(etcd_release()))]
-    flags = [f"--name={member.name}", f"--initial-cluster={member.name}={member.peer_url}"]
+    flags = [f"--name={member.name}", f"--initial-cluster={initial_cluster}"]
     flags += [f"--initial-advertise-peer-urls={member.peer_url}", f"--data-dir={member.data_dir}"]
     run(*tool, "snapshot", "restore", snapshot, *flags)
 

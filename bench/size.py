@@ -118,9 +118,9 @@ def one_member(
         yield timed("save a snapshot", partial(operations.save, cluster, saved))
 
         first.terminate()
-        restored = Cluster(kind, directory / "restored", has_tls=False).new_member()
+        restore = partial(operations.restore_one_of_three, kind, saved, directory / "restored")
         prepare(cluster, directory, is_cold)
-        seconds = timeit(partial(operations.restore, kind, saved, restored), number=1)
+        seconds = timeit(restore, number=1)
         yield "restore a snapshot", seconds, 0
         shutil.rmtree(directory / "restored")
         saved.unlink()

@@ -62,8 +62,15 @@ COPIED_META_KEYS = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 class Importer:
     """Copies a snapshot's tables into a new backend, with regular flushes to limit memory use."""
 
-    def __init__(self, backend: Backend, extra_tables: Sequence[str] = ()) -> None:
-        """`extra_tables` names tables to import that are normally skipped as cluster-specific."""
+    def __init__(
+        self,
+        backend: Backend,
+        extra_tables: Sequence[str] = (),
+        on_records: Callable[[list[Pair]], None] | None = None,
+    ) -> None:
+        """`extra_tables` names tables to import that are normally skipped as cluster-specific.
+        `on_records` is called with the rows that are added to the table of keys, in order."""
+        self._on_records = on_records
         self._backend = backend
         self._tables = (*COPIED_TABLES, *extra_tables)
         self._last_revision = b""
@@ -134,6 +141,8 @@ class Importer:
                 )
             append(revision, record)
             self._last_revision = revision
+        if self._on_records:
+            self._on_records(rows)
 
     def _import_rows(self, table: str, rows: Iterable[Pair]) -> None:
         for key, value in rows:
@@ -164,7 +173,7 @@ class Importer:
     def _bump(self, bump: Bump) -> None:
         """Raise the revision with an empty record, and mark all earlier revisions as compacted."""
         revision = revision_key(bump.revision_after(main_of(self._last_revision)), 0)
-        self._backend.append(revision, b"")
+        self._import_records([(revision, b"")])
         self._backend.put(META, SCHEDULED_COMPACT_REVISION, revision)
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import (
     AbstractContextManager,
     ExitStack,
@@ -37,7 +37,7 @@ from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft.codec import encode_conf_change
 from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 from kvserver.raft.types import Snapshot as RaftSnapshot
-from kvserver.storage.backend.api import FileBackend
+from kvserver.storage.backend.api import FileBackend, Pair
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.record_size import stored_bytes
 from kvserver.storage.backend.tables import MEMBERS, SMALL_TABLES
@@ -250,7 +250,9 @@ def _fill_backend(
             done = contents.read_bytes if isinstance(contents, Image) else backend.size_bytes
             on_progress(done, contents.size_bytes)
 
-        importer = Importer(backend)
+        # Hash the records while they are imported, because reading them again would be slow.
+        digest = _RowDigest()
+        importer = Importer(backend, on_records=digest.add if len(members) > 1 else None)
         importer.run(contents.tables(), bump, report)
         for member in members:
             backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
@@ -262,21 +264,32 @@ def _fill_backend(
             membership.set_downgrade("")
         importer.flush()
         snapshot = RaftSnapshot(index, FIRST_TERM, conf_state, encode_legacy_image(membership))
-        return snapshot, WalMetadata(cluster.local_id, _restored_cluster_id(cluster, backend))
+        return snapshot, WalMetadata(
+            cluster.local_id, _restored_cluster_id(cluster, backend, digest)
+        )
 
 
-def _restored_cluster_id(cluster: NewCluster, backend: FileBackend) -> int:
+class _RowDigest:
+    """The SHA-256 of the keys and values of rows."""
+
+    def __init__(self) -> None:
+        self.sha256 = hashlib.sha256()
+
+    def add(self, rows: Iterable[Pair]) -> None:
+        self.sha256.update(b"".join(chain.from_iterable(rows)))
+
+
+def _restored_cluster_id(cluster: NewCluster, backend: FileBackend, digest: _RowDigest) -> int:
     """Return etcd's cluster ID for a single member. For several members, return a hash of all
-    restored rows, which include the members.
+    restored rows, which include the members. `digest` already covers the table of keys.
 
     A member that starts empty, or was restored from other data, has the same raft log as the
     others. Only a different cluster ID keeps it from joining them and serving wrong data."""
     if len(cluster.peer_urls) == 1:
         return cluster_id([cluster.local_id])
-    digest = hashlib.sha256()
-    for rows in chain(backend.scan_all(), map(backend.items, SMALL_TABLES)):
-        digest.update(b"".join(chain.from_iterable(rows)))
-    return int.from_bytes(digest.digest()[:8])
+    for table in SMALL_TABLES:
+        digest.add(backend.items(table))
+    return int.from_bytes(digest.sha256.digest()[:8])
 
 
 def _create_wal(
