@@ -179,6 +179,20 @@ async def test_leases_are_listed_in_order_of_expiry(served: Served) -> None:  # 
     assert len((await served.stub.LeaseLeases(rpc_pb2.LeaseLeasesRequest())).leases) == 4
 
 
+@pytest.mark.parametrize("is_auth_disabled", [True, False])
+async def test_listing_checks_the_keys_of_leases_only_with_authentication(
+    is_auth_disabled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked = []
+    served = Served(authorize=lambda call, access, keys: checked.extend(keys))
+    monkeypatch.setattr(Interceptor, "is_auth_disabled", is_auth_disabled)
+    async with serving(served.service.methods(2_000_000)) as served.channel:
+        await served.grant(1, 30)
+        served.lessor.attach(1, b"k")
+        assert len((await served.stub.LeaseLeases(rpc_pb2.LeaseLeasesRequest())).leases) == 1
+    assert checked == ([] if is_auth_disabled else [b"k"])
+
+
 async def test_keep_alive_returns_the_ttl_or_zero_for_an_unknown_lease(
     served: Served,
 ) -> None:  # case 18, K1, K3, K9

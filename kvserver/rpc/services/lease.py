@@ -170,9 +170,10 @@ class LeaseService:
             parts = [self._header(self._store.revision)]
             for first in range(0, len(ids), LISTED_PER_STEP):
                 response = rpc_pb2.LeaseLeasesResponse()
+                # Check this in each step, because authentication may be enabled between steps.
+                is_auth_disabled = self._interceptor.is_auth_disabled
                 for lease_id in ids[first : first + LISTED_PER_STEP]:
-                    keys = self._state.lease_keys(lease_id)
-                    if keys:
+                    if not is_auth_disabled and (keys := self._state.lease_keys(lease_id)):
                         self._permit(call, "read", keys)
                     response.leases.add(ID=lease_id)
                 parts.append(response.SerializeToString())
