@@ -11,6 +11,7 @@ from argparse import ArgumentParser
 from importlib import import_module
 
 from kvserver import __version__
+from kvserver.platform.inherited import reset_inherited_state
 
 COMMANDS = {
     "serve": "start the web console, with or without local members",
@@ -29,6 +30,7 @@ MACHINE_COMMANDS = {
 
 
 def main() -> None:
+    reset_inherited_state()
     if _first_argument() in MACHINE_COMMANDS:
         from kvserver.machine.main import main as run_machine_command  # a slow import
 
@@ -71,6 +73,7 @@ def _run(name: str, arguments: list[str]) -> None:
 
 
 def manage() -> None:
+    reset_inherited_state()
     if _first_argument() in COMMANDS:
         main()
         return

@@ -6,6 +6,7 @@ import signal
 import sys
 
 from kvserver.platform.compiled import use_compiled_modules
+from kvserver.platform.inherited import reset_inherited_state
 
 ETCD_PROXIES = ("gateway", "grpc-proxy")
 
@@ -13,6 +14,7 @@ ETCD_PROXIES = ("gateway", "grpc-proxy")
 def main() -> None:
     """Run a cluster member. Compiled versions of the modules are used if they exist
     (`platform/compiled.py`)."""
+    reset_inherited_state()
     name = sys.argv[1] if len(sys.argv) > 1 else ""
     if name in ETCD_PROXIES:
         sys.exit(

@@ -60,7 +60,7 @@ def escape_terminal_output() -> None:
     the terminal must use `sys.__stdout__` afterwards."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if stream is not None and stream.isatty():
+        if stream.isatty():
             terminal: Any = Terminal(stream.buffer)
             text = io.TextIOWrapper(
                 terminal, "utf-8", "surrogateescape", line_buffering=True, write_through=True
@@ -120,11 +120,8 @@ def make_input_blocking() -> None:
 
     Otherwise, Python treats an empty pipe as the end of the input. The file descriptor itself stays
     non-blocking, because other processes share that setting."""
-    if stream := sys.stdin:
-        buffer = io.BufferedReader(_BlockingInput())
-        sys.stdin = io.TextIOWrapper(buffer, stream.encoding, stream.errors, newline="\n")
-    else:  # the process was started without stdin
-        sys.stdin = io.TextIOWrapper(io.BytesIO())
+    buffer = io.BufferedReader(_BlockingInput())
+    sys.stdin = io.TextIOWrapper(buffer, sys.stdin.encoding, sys.stdin.errors, newline="\n")
 
 
 def write_binary(data: bytes) -> None:

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 import click
 
+from kvserver.platform.inherited import reset_inherited_state
 from kvserver.tools.cli.arguments import (
     Command,
     completion_command,
@@ -143,6 +144,7 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
 
 def main() -> NoReturn:
+    reset_inherited_state()
     prepare_process()
     use_machine_defaults()
     try:

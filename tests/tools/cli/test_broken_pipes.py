@@ -53,5 +53,6 @@ def test_non_blocking_input_is_read_to_its_end(read: str) -> None:
 
 
 def test_closed_input_is_empty() -> None:
-    code = PREPARE + "import sys; assert not sys.stdin.buffer.read()"
+    reset = "from kvserver.platform.inherited import *; reset_inherited_state()\n"
+    code = reset + PREPARE + "import sys; assert not sys.stdin.buffer.read()"
     subprocess.run(["sh", "-c", '"$@" <&-', "sh", sys.executable, "-c", code], check=True)
