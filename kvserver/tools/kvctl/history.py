@@ -321,7 +321,7 @@ def _export_advice(prefix: str, deletion_revisions: set[int], leased: Leased) ->
             "need a later --rev."
         )
     option = "" if leased is Leased.SKIP else f" --leased {leased}"
-    return f"{text} When there is room, run `kvctl import --only-new{option} deleted.ndjson`"
+    return f"{text} Then run `kvctl import --only-new{option} deleted.ndjson`"
 
 
 def _require_room(connection: Connection, changes: Sequence[Change], advice: str) -> None:
