@@ -74,6 +74,15 @@ class Endpoint:
         return f"{'https' if self.is_tls else 'http'}://{self.target}"
 
 
+def flags_prefer_tls(
+    *, insecure_transport: bool, skips_verification: bool, tls_files: Iterable[str]
+) -> bool:
+    """Whether the TLS flags of a program make it use TLS for an endpoint without a scheme. The rule
+    is that of etcd 3.7 (spec/tools.md §1). `tls_files` has the paths of the CA, the certificate and
+    the key, which are empty if they aren't given."""
+    return not insecure_transport or skips_verification or any(tls_files)
+
+
 class Options(TypedDict, total=False):
     """The keyword arguments of `Client` and `AsyncClient`."""
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
+from kvserver.client.config import flags_prefer_tls
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.resumable_watch import Events, ResumableWatch, Resuming
 from kvserver.config import Config, ConfigError
@@ -169,13 +170,20 @@ def _cluster(members: Iterable[Any]) -> Mapping[str, tuple[str, ...]]:
 def client_config(config: Config) -> ClientConfig:
     """Build the client configuration from the `--discovery-…` flags. Raises `FatalError` if a flag
     is invalid, or if a certificate or key can't be read."""
-    endpoints = tuple(
-        _endpoint(text, is_tls=not config.discovery_insecure_transport)
-        for text in config.discovery_endpoints
+    prefers_tls = flags_prefer_tls(
+        insecure_transport=config.discovery_insecure_transport,
+        skips_verification=config.discovery_insecure_skip_tls_verify,
+        tls_files=(config.discovery_cacert, config.discovery_cert, config.discovery_key),
     )
+    try:
+        endpoints = tuple(
+            Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in config.discovery_endpoints
+        )
+    except ValueError as error:
+        raise FatalError(f"--discovery-endpoints: {error}") from None
     authority = _read(config.discovery_cacert)
     name: str | None = None
-    if config.discovery_insecure_skip_tls_verify:
+    if config.discovery_insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in endpoints):
         authority, name = fetch_certificates_to_trust(endpoints, config.discovery_dial_timeout)
     try:
         return ClientConfig(
@@ -192,15 +200,6 @@ def client_config(config: Config) -> ClientConfig:
         )
     except ValueError as error:
         raise FatalError(f"discovery: {error}") from None
-
-
-def _endpoint(text: str, *, is_tls: bool) -> Endpoint:
-    try:
-        if is_tls and "://" not in text:
-            text = f"https://{text}"
-        return Endpoint.parse(text)
-    except ValueError as error:
-        raise FatalError(f"--discovery-endpoints: {error}") from None
 
 
 def _read(path: str) -> bytes | None:

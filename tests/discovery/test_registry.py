@@ -201,6 +201,28 @@ def test_discovery_works_with_tls_and_password_authentication(tmp_path: Path) ->
     assert "secret" not in repr(found)
 
 
+@pytest.mark.parametrize(
+    ("flags", "is_tls"),
+    [
+        ({}, False),
+        ({"discovery_insecure_transport": False}, True),
+        ({"discovery_cacert": "ca"}, True),
+        ({"discovery_insecure_skip_tls_verify": True}, True),
+    ],
+)
+def test_tls_flags_apply_to_endpoints_without_a_scheme(
+    tmp_path: Path, monkeypatch, flags: dict, is_tls: bool
+) -> None:
+    authority = Authority().certificate
+    monkeypatch.setattr(
+        "kvserver.discovery.registry._read", lambda path: authority if path else None
+    )
+    fetch = "kvserver.discovery.registry.fetch_certificates_to_trust"
+    monkeypatch.setattr(fetch, lambda *_: (authority, None))
+    given = config(tmp_path, discovery_endpoints=("a:1",), discovery_token="t", **flags)
+    assert [endpoint.is_tls for endpoint in client_config(given).endpoints] == [is_tls]
+
+
 def test_discovery_rejects_invalid_tls_files_and_endpoints(tmp_path: Path) -> None:
     for flags, text in (
         ({"discovery_cacert": "/missing"}, "open /missing: no such file or directory"),

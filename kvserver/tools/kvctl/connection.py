@@ -11,7 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ import click
 
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
+from kvserver.client.config import flags_prefer_tls
 from kvserver.client.errors import is_member_at_fault
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
@@ -358,10 +359,13 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
     for name in ("cert", "key", "cacert"):
         if name in settings.given and not getattr(settings, name):
             bad_arguments(f"empty string is passed to --{name} option")
-    has_tls_files = settings.cert or settings.key or settings.cacert
-    is_plain = settings.insecure_transport and not has_tls_files
+    prefers_tls = flags_prefer_tls(
+        insecure_transport=settings.insecure_transport,
+        skips_verification=settings.insecure_skip_tls_verify,
+        tls_files=(settings.cacert, settings.cert, settings.key),
+    )
     try:
-        parsed = tuple(Endpoint.of_flag(text, prefers_tls=not is_plain) for text in endpoints)
+        parsed = tuple(Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in endpoints)
     except ValueError as error:
         bad_arguments(str(error))
     ca_file = "" if settings.insecure_skip_tls_verify else settings.cacert
@@ -416,6 +420,26 @@ def _read_file(path: str) -> bytes | None:
         return Path(path).read_bytes()
     except OSError as error:
         bad_arguments(f"open {path}: {os_reason(error)}")
+
+
+def with_members_trusted(client: Client) -> Client:
+    """Return a client that also trusts the certificates at the members' advertised URLs, for
+    `--insecure-skip-tls-verify`. Return `client` itself if the member list can't be read."""
+    config = client.config
+    if not any(endpoint.is_tls for endpoint in config.endpoints):
+        return client
+    try:
+        members = client.list_members(serializable=True).members
+    except CallFailed:
+        return client
+    endpoints = list(config.endpoints)
+    for url in (url for member in members for url in member.clientURLs):
+        with suppress(ValueError):  # a URL that clients can't parse
+            endpoints.append(Endpoint.parse(url))
+    secured = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint.is_tls]
+    authority, server_name = _trust_any_certificate(secured, config.connect_seconds)
+    client.close()
+    return Client(replace(config, tls_ca=authority, tls_server_name=server_name))
 
 
 def _trust_any_certificate(

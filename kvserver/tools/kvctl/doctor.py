@@ -24,7 +24,12 @@ from kvserver.client.waiting import in_thread
 from kvserver.errors import KeydeckError
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
-from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlSettings,
+    ctl_command,
+    with_members_trusted,
+)
 
 BACKUP_AGE_SECONDS_MAX = 60
 BACKUP_READ_SECONDS = 30
@@ -51,6 +56,8 @@ def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> No
     from kvserver.admin.health.doctor_checks import examine
 
     connection = Connection(settings, signs_in=False)
+    if settings.insecure_skip_tls_verify:
+        connection.client = with_members_trusted(connection.client)
     config = connection.client.config
     cluster_id = _cluster_id_of_machine(config)
     health = examine(connection.client, settings.command_timeout, cluster_id)

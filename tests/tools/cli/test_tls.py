@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.testing.ports import free_port
 from tests.support.access.certificates import Authority
-from tests.support.members.clusters import running_cluster
+from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.in_process import running
-from tests.support.members.servers import PROGRAMS, kinds
+from tests.support.members.servers import KEYDECK_COMMAND, PROGRAMS, kinds
 from tests.tools.cli.calling import call
 
 pytestmark = pytest.mark.integration
@@ -90,3 +91,16 @@ def test_rejected_certificate_is_explained_without_grpcs_log(kind: str, tmp_path
             result = subprocess.run([*command, "get", "k"], capture_output=True, text=True)
             assert result.stderr.startswith("Error: "), result.stderr
             assert "the client certificate is missing or was rejected" in result.stderr
+
+
+def test_doctor_skips_verification_for_all_members_of_a_bare_endpoint(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 2, starts=False) as cluster:
+        for member in cluster.members:
+            url = f"https://127.0.0.1:{free_port()}"
+            listened = f"--listen-client-urls={member.process.client_url},{url}"
+            member.process.flags = ["--auto-tls", listened, f"--advertise-client-urls={url}"]
+        cluster.start()
+        flags = [f"--endpoints={url.removeprefix('https://')}", "--insecure-skip-tls-verify"]
+        command = [PROGRAMS / "kvctl", *flags, "doctor"]
+        result = subprocess.run(command, capture_output=True, text=True)
+    assert "m0 and m1 run Keydeck" in result.stdout, result.stdout + result.stderr
