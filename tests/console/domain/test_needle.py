@@ -100,3 +100,10 @@ def test_every_part_of_the_displayed_yaml_is_found(
     start = data.draw(st.integers(shown.index("name"), shown.index("kind")))
     part = shown[start : start + data.draw(st.integers(1, 12))]
     assert Needle(part.encode(), ignores_case, in_values=True).find(key)
+
+
+@pytest.mark.parametrize("padding", range(3))
+def test_excerpt_does_not_cut_a_character(padding: int) -> None:
+    value = ("名称" * 30 + "x" * padding + "端口" + "x" * padding + "名称" * 30).encode()
+    found = Needle.parse("端口", in_values=True).find(SimpleNamespace(value=value))
+    assert "端口" in (found.before + found.hit + found.after).decode()
