@@ -34,6 +34,12 @@ DOCUMENT_FIELDS_MAX = 300_000
 prints up to six fields for each key."""
 
 LARGE_FILE_ADVICE = "write the file with `kvctl export`, which has one key on each line"
+UNKNOWN_FORMAT = (
+    "the file doesn't begin with a JSON object. It must have one JSON object on each line, as "
+    "`kvctl export` writes them, or be the output of `etcdctl get -w json`. A JSON list isn't "
+    "accepted. For a YAML export, choose the format YAML (`--format yaml`)"
+)
+OBJECT_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*(?:\{|$)")
 FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"(?P<name>[^"]*)"|$)')
 """Matches the start of a JSON object, after an optional byte order mark."""
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
@@ -175,6 +181,8 @@ def _read_ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
             rest = stream.read(LINE_BYTES_MAX + 1 - len(text))
             for fields in _document_entries(text + rest):
                 yield number, fields
+        elif number == 1 and text.strip() and not OBJECT_START.match(text):
+            raise KeyFileError(f"line 1: {UNKNOWN_FORMAT}")
         elif text.strip():
             yield number, _parse_json(text, number, FIELDS_MAX)
 

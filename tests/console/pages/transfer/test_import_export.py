@@ -55,6 +55,8 @@ def test_export_writes_64_bit_numbers_as_strings() -> None:
 
 BAD = [
     ("ndjson", b"{", "line 1: invalid JSON"),
+    ("ndjson", b'[\n  {"key": "a", "value": "Yg=="}\n]', "doesn't begin with a JSON object"),
+    ("ndjson", b"- key: a\n  value: b\n", "--format yaml"),
     ("ndjson", b'{"key": "a", "value": "v"}\n[1]\n', "line 2: an entry must be an object"),
     ("ndjson", b'{"key": "a"}', "either value or value_base64"),
     ("ndjson", b'{"key": "a", "key_base64": "YQ==", "value": ""}', "either key or key_base64"),
@@ -65,7 +67,7 @@ BAD = [
     ("ndjson", b'{"key": "a", "value": "v", "lease": "xyz"}', "ID in hexadecimal"),
     ("ndjson", b'{"key": "a", "value": "v", "lease": 255}', "lease must be a quoted string"),
     ("ndjson", b'{"key": "a", "value": "v", "ttl": 5}', "unknown field 'ttl'"),
-    ("ndjson", b"[" * 100_000, "line 1: too many fields"),
+    ("ndjson", b'{"key": ' + b"[" * 100_000, "line 1: too many fields"),
     ("ndjson", b'{"ttl": "5", "key": "a", "value": "v"}', "unknown field 'ttl'"),
     ("ndjson", b'{"/a": {"b": 1}}', "'/a' must be a quoted string"),
     ("ndjson", b'{"/a": "1", "/a": "2"}', "duplicate key"),
