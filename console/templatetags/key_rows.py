@@ -84,7 +84,8 @@ def _relative_name(key: bytes, folder: bytes) -> str:
     """The HTML of a key's name within `folder`, with its subfolders dimmed."""
     name = key.removeprefix(folder) or key
     cut = 0 if name.endswith(b"/") else name.rfind(b"/") + 1
-    return f'<span class="dir">{escape(show(name[:cut]))}</span>{escape(show(name[cut:]))}'
+    folders = escape(show(name[:cut])).replace("/", "/<wbr>")
+    return f'<span class="dir">{folders}</span>{escape(show(name[cut:]))}'
 
 
 def _value_cell(key: bytes, value: bytes, match: Excerpt | None) -> str:

@@ -48,6 +48,8 @@ class Chip:
 
     live: str
     text: str
+    keys: str = ""
+    """The range that the badge is about; empty if it is about all ranges."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +154,7 @@ def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
         for keys, connection in parts:
             if connection.state == state:
                 colour, text = _chip_state(connection)
-                chips.append(Chip(colour, f"{label(keys)} {text}"))
+                chips.append(Chip(colour, text, label(keys)))
     live_count = len(parts) - len(chips)
     if live_count:
         chips.insert(0, Chip("on", f"{live_count} of {len(parts)} live"))

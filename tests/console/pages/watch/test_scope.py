@@ -125,6 +125,6 @@ def test_watch_ranges_with_the_same_state_share_one_status_label() -> None:
     assert chips_of([gone]) == [Chip("off", "stopped: permission denied")]
     assert chips_of([live, back, gone]) == [
         Chip("on", "1 of 3 live"),
-        Chip("off", "c stopped: permission denied"),
-        Chip("poll", "b… resuming from 7"),
+        Chip("off", "stopped: permission denied", "c"),
+        Chip("poll", "resuming from 7", "b…"),
     ]
