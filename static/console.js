@@ -62,7 +62,8 @@
 
   async function copyFrom(button) {
     const source = button.dataset.copy && document.querySelector(button.dataset.copy);
-    const text = source ? source.textContent : button.dataset.copyText;
+    let text = source ? source.textContent : button.dataset.copyText;
+    if (source?.type === "application/json") text = JSON.parse(text);
     const label = button.lastChild;
     const before = label.textContent;
     try {

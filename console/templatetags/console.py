@@ -106,8 +106,11 @@ def path_id(path: bytes) -> str:
 
 @register.filter
 def value_html(value: Decoded | str) -> SafeString:
-    """A decoded value or a text, with its invisible characters marked."""
+    """The content of a <pre> for a decoded value or a text, with its invisible characters
+    marked."""
     html = escape(value) if isinstance(value, str) else value.html or escape(value.text)
+    if html.startswith("\n"):
+        html = f"\n{html}"  # an HTML parser drops the first newline of a <pre>
     return mark_safe(mark_invisible(html))
 
 

@@ -77,6 +77,8 @@ class Decoded:
     html: str | None = None
     is_size_known: bool = True
     is_masked: bool = False
+    unescaped: str = ""
+    """The text to copy instead of `text`, if that has escapes which are only for display."""
 
     @property
     def is_cut(self) -> bool:
@@ -242,7 +244,8 @@ def decode_text(value: bytes) -> Decoded:
 
 def _cut_text(text: str, size: int) -> Decoded:
     if len(text) <= SHOWN_BYTES_MAX:
-        return Decoded(visible(text), size, size)
+        shown = visible(text)
+        return Decoded(shown, size, size, unescaped="" if shown == text else text)
     # The text can be longer than the value. Keep `shown` below `size`, so that `is_cut` is true.
     return Decoded(visible(text[:SHOWN_BYTES_MAX]), min(SHOWN_BYTES_MAX, size - 1), size)
 
@@ -282,12 +285,12 @@ def decode_yaml(value: bytes) -> Decoded:
 
 def _highlighted_yaml(text: str, size: int) -> Decoded:
     """Highlight YAML text. `size` is the size of the original value."""
-    text = visible(text)
+    shown = visible(text)
     try:
-        html = _collapse_managed_fields("".join(_yaml_html(text)))
+        html = _collapse_managed_fields("".join(_yaml_html(shown)))
     except yaml.YAMLError:
         html = None
-    return Decoded(text, size, size, html)
+    return Decoded(shown, size, size, html, unescaped="" if shown == text else text)
 
 
 def _yaml_html(text: str) -> Iterator[str]:

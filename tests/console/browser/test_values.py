@@ -37,3 +37,34 @@ def test_crlf_survives_an_edit(tab: Visit, served_store: Store) -> None:
     tab.page.get_by_role("button", name="Save", exact=True).click()
     expect(tab.page.locator("#shown")).to_be_visible()
     assert tab.page.locator("#shown").text_content() == "host = db2\r\nname = a b\r\n"
+
+
+def test_copy_gives_the_stored_text(tab: Visit, served_store: Store) -> None:
+    page = tab.page
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    for text in "\nHost *\n", "\ufeffمی\u200cخواهم </script>\r\n":
+        served_store.put(b"/text", text.encode())
+        tab.open("/c/local/key?key=/text")
+        page.get_by_role("button", name="Copy", exact=True).first.click()
+        expect(page.get_by_role("button", name="Copied")).to_be_visible()
+        assert page.evaluate("navigator.clipboard.readText()") == text
+
+
+def test_key_list_wraps_at_separators_and_stays_in_place(tab: Visit, served_store: Store) -> None:
+    for name in "payments", "notifications":
+        key = f"/company/production/eu-central/services/{name}.json"
+        served_store.put(key.encode(), b'{"host": "db-production", "pool": 5}')
+    page = tab.page
+    page.set_viewport_size({"width": 1280, "height": 800})
+    tab.open("/c/local/keys?prefix=/company/")
+    lines_of_last_part = """name => {
+        const range = document.createRange();
+        range.selectNode(name.querySelector(".dir").nextSibling);
+        return range.getClientRects().length;
+    }"""
+    assert page.locator(".keys .name").first.evaluate(lines_of_last_part) == 1
+    assert page.locator(".keys td.value").first.bounding_box()["width"] >= 240
+    top = page.locator("table.keys").bounding_box()["y"]
+    page.keyboard.press("ArrowDown")
+    expect(page.locator(".peek pre")).to_be_visible()
+    assert page.locator("table.keys").bounding_box()["y"] == top
