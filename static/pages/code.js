@@ -199,14 +199,15 @@
   // Return `text` as indented JSON, or null if it is invalid. Only white space changes, because
   // parsing and serializing would round large numbers.
   function indented(text) {
+    const byteOrderMark = text.startsWith("\ufeff") ? "\ufeff" : "";
     try {
-      JSON.parse(text);
+      JSON.parse(text.slice(byteOrderMark.length));
     } catch {
       return null;
     }
     const tokens = text.match(/"(?:[^"\\]|\\.)*"|[[\]{},:]|[^\s[\]{},:"]+/g);
     let depth = 0;
-    let result = "";
+    let result = byteOrderMark;
     tokens.forEach((token, position) => {
       const line = () => `\n${"  ".repeat(depth)}`;
       const next = tokens[position + 1];

@@ -15,7 +15,7 @@ from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompresse
 PREVIEW_BYTES = 160
 SCANNED_BYTES = 512
 """How much of a value is searched for secrets that begin in its preview."""
-JSON_START = re.compile(rb'\s*(?:\{\s*["}]|\[\s*(?:["{\[\]]|-?\d[\d.]*\s*[,\]]))')
+JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\{\s*["}]|\[\s*(?:["{\[\]]|-?\d[\d.]*\s*[,\]]))')
 BINARY = re.compile(rb"[\x00-\x08\x0e-\x1f\xf8-\xff]")
 EXTENSIONS = {b"yaml": "YAML", b"yml": "YAML", b"toml": "TOML", b"xml": "XML"}
 SIGNATURES = (

@@ -130,6 +130,8 @@ class CheckForm(Form):
 class UploadForm(SeenForm):
     key = KeyField(error_messages={"required": "Enter a key."})
     file = forms.FileField(allow_empty_file=True, error_messages={"required": "Choose a file."})
+    anyway = forms.BooleanField(required=False)
+    """Whether to store the file even if it has a syntax error."""
 
 
 class CopyForm(LeaseChoiceForm):

@@ -13,11 +13,12 @@ from console.domain.byte_text import parse, show
 from console.domain.roles import Role
 from console.pages.keys.context import key_context
 from console.pages.keys.key_forms import UploadForm
-from console.pages.keys.writes import put_key, toast
+from console.pages.keys.writes import put_key, toast, value_problem
 from console.web.access import WriteRequest, allow
 from console.web.errors import cluster_error, form_again
 from console.web.key_urls import key_url
 from console.web.layout import page_context
+from kvserver.admin.values.value_check import is_text
 from kvserver.client.txn import Put
 
 
@@ -36,7 +37,15 @@ def upload_value(request: WriteRequest) -> HttpResponse:
     if not form.is_valid():
         return render(request, "keys/upload.html", page, status=form.status)
     data = form.cleaned_data
-    return _put(request, data["key"], data["base"], data["file"].read(), page)
+    value = data["file"].read()
+    if is_text(value) and not data["anyway"]:
+        try:
+            current = request.reader.key(data["key"])[0] if data["base"] else None
+        except ClusterError as error:
+            return form_again(request, "keys/upload.html", error, page)
+        if problem := value_problem(data["key"], current, value.decode()):
+            return render(request, "keys/upload.html", page | {"problem": problem}, status=422)
+    return _put(request, data["key"], data["base"], value, page)
 
 
 def _put(

@@ -23,13 +23,13 @@ from console.domain.values.decoders import editable_text, line_endings_of, visib
 from console.domain.values.diff import Diff, compare, merge
 from console.pages.keys.context import key_context, lease_of, usual_options
 from console.pages.keys.key_forms import NO_SUCH_LEASE, CheckForm, Draft, DraftForm, SeenForm
-from console.pages.keys.writes import new_lease, put_key, remove_key, toast
+from console.pages.keys.writes import new_lease, put_key, remove_key, toast, value_problem
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
 from console.web.layout import is_dialog, page_context
-from kvserver.admin.values.secret_masks import MASK, has_secrets
-from kvserver.admin.values.value_check import Problem, check, format_of, problem_of
+from kvserver.admin.values.secret_masks import has_secrets
+from kvserver.admin.values.value_check import apparent_format, check, format_of
 from kvserver.client.txn import Put
 
 FORM_TEMPLATE = "keys/form.html"
@@ -46,23 +46,10 @@ def new_key(request: WriteRequest) -> HttpResponse:
     if not is_valid:
         return render(request, FORM_TEMPLATE, page, status=form.status)
     draft = form.draft()
-    problem = None if form.cleaned_data["anyway"] else _value_problem(draft, None)
+    problem = None if form.cleaned_data["anyway"] else value_problem(draft.key, None, draft.text)
     if problem:
         return render(request, FORM_TEMPLATE, page | {"problem": problem}, status=422)
     return _put(request, draft, page)
-
-
-def _value_problem(draft: Draft, current: Key | None) -> Problem | None:
-    """Return a problem that the user must confirm before the value is saved, or None.
-
-    The value may have a syntax error, or contain the dots that the console shows instead of a
-    secret."""
-    old_value = current.value if current else None
-    if MASK not in draft.value or MASK in (old_value or b""):
-        return problem_of(draft.key, old_value, draft.text)
-    lines = draft.text.partition(MASK.decode())[0].split("\n")
-    message = "These dots stand for hidden text. Reveal the original value, and copy it again"
-    return Problem("value", message, line=len(lines), column=len(lines[-1]) + 1)
 
 
 @allow(Role.EDITOR, "POST")
@@ -102,7 +89,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         "held_lease": current.lease_hex if current.lease else "",
         "line_endings": line_endings_of(text),
         "draft_name": f"edit:{show(name)}",
-        "format": format_of(name, current.value),
+        "format": format_of(name, current.value) or apparent_format(text),
     }
     page["lease"] = lease_of(request, current)
     return render(request, FORM_TEMPLATE, page)
@@ -129,7 +116,7 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         "draft": draft,
         "found": current,
         "diff": compare(_display_text(current), visible(draft.text)),
-        "problem": _value_problem(draft, current),
+        "problem": value_problem(draft.key, current, draft.text),
     }
     return render(request, "keys/review.html", context)
 

@@ -15,6 +15,8 @@ from console.pages.keys.key_forms import RestoreForm
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.key_urls import key_url
 from kvserver.admin.batches import Leased
+from kvserver.admin.values.secret_masks import MASK
+from kvserver.admin.values.value_check import Problem, problem_of
 from kvserver.client.txn import Delete, Put
 
 
@@ -80,3 +82,17 @@ def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
     if change is None:
         return None
     return Put(old.key, old.value or b"", change.lease, change.keeps_lease and choice == "keep")
+
+
+def value_problem(key: bytes, current: Key | None, text: str) -> Problem | None:
+    """Return a problem that the user must confirm before `text` is saved as a key's value, or None.
+
+    The value may have a syntax error, or contain the dots that the console shows instead of a
+    secret."""
+    old_value = current.value if current else None
+    before_mask, mask, _ = text.partition(MASK.decode())
+    if not mask or MASK in (old_value or b""):
+        return problem_of(key, old_value, text)
+    lines = before_mask.split("\n")
+    message = "These dots stand for hidden text. Reveal the original value, and copy it again"
+    return Problem("value", message, line=len(lines), column=len(lines[-1]) + 1)

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 import yaml
 
-from kvserver.admin.values.value_check import YamlReader, check
+from kvserver.admin.values.value_check import BYTE_ORDER_MARK, YamlReader, begins_like_json, check
 
 YAML_CHARACTERS_MAX = 256 * 1024
 ANCHOR = re.compile(r"&(?P<name>[\w-]+)\s*")
@@ -41,11 +41,12 @@ def parse_fields(text: str) -> Field:
     """Parse a mapping or a list. Raises ValueError for other text, repeated names and collections
     with custom tags. Raises RecursionError if the text is nested too deeply."""
     documents: list[Field] = []
-    if text.lstrip().startswith(("{", "[")):
+    if begins_like_json(text):
         # Don't fall back to YAML. Broken JSON is often valid YAML, so an edit that breaks the JSON
         # would look like a change of formatting.
         if check("json", text) is None:
-            documents = _json_items(JSON_TOKEN.finditer(text))
+            start = 1 if text.startswith(BYTE_ORDER_MARK) else 0
+            documents = _json_items(JSON_TOKEN.finditer(text, start))
     elif len(text) <= YAML_CHARACTERS_MAX and check("yaml", text) is None:
         # Replace a byte order mark, because the parser doesn't count it in the offsets it reports.
         unmarked = re.sub("^\ufeff", "\n", text)

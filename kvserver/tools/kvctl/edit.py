@@ -17,7 +17,7 @@ import click
 from kvserver.admin.batches import Change, txn_of
 from kvserver.admin.kubernetes_objects.compression import FRAME_MAGIC
 from kvserver.admin.kubernetes_objects.objects import ENCRYPTED, MAGIC
-from kvserver.admin.values.value_check import check, format_of, is_text
+from kvserver.admin.values.value_check import apparent_format, check, format_of, is_text
 from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
@@ -137,13 +137,15 @@ def run_editor(path: str, before: bytes, value_format: str) -> bytes:
         # Accept an invalid value if the value was already invalid before the edit.
         if not reason or (before and syntax_error(before, value_format)):
             return after
-        text = f"the value is not valid {value_format.upper()}: {reason}"
+        text = f"the value is not valid {(value_format or 'json').upper()}: {reason}"
         if not os.isatty(0) or not click.confirm(f"{escaped(text)}\nEdit again?", default=True):
             raise CommandFailed(f"{text}. Nothing was stored")
 
 
 def syntax_error(value: bytes, value_format: str) -> str:
-    """Describe the syntax error in a value of this format, or return "" if it is valid."""
+    """Describe the syntax error in a value of this format, or return "" if it is valid. Without a
+    format, only a value that begins like a JSON object is checked."""
+    value_format = value_format or apparent_format(value.decode(errors="replace"))
     try:
         error = check(value_format, value.decode()) if value_format else None
     except UnicodeDecodeError:

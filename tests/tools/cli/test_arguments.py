@@ -149,6 +149,7 @@ def test_edit_command_detects_the_format_of_a_value(name: str, value: bytes, kin
 
 
 def test_edit_command_reports_syntax_errors_of_a_value() -> None:
+    assert syntax_error(b'{"uri": "/b",}', "") and not syntax_error(b"{{ template }}", "")
     assert "line 1, column 2" in syntax_error(b"{", "json")
     assert "line 1" in syntax_error(b"a: ]", "yaml")
     assert "NaN" in syntax_error(b"[NaN]", "json")

@@ -32,6 +32,9 @@ SECRETS = [
     b"db:\n  passwords:\n    al: x\n\n    bob: hunter2\n  port: 1\n",
     b"passwords:\n  # old\n  - a\n\n  - hunter2\n",
     b"password={noop}hunter2",
+    b"shop:hunter2@tcp(mysql:3306)/shop",
+    b'{"dsn": "shop:hunter2@unix(/run/mysql.sock)/shop"}',
+    b'[db]\npass = "hunter2"\n',
     b"SECRET_KEY_BASE=hunter2\nAPP_KEY=hunter2",
     b"<password>hunter2</password>",
     b"ghp_hunter2aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
@@ -61,6 +64,8 @@ def test_masked_json_stays_valid_and_keeps_its_other_fields() -> None:
         b'{"token_ttl": 30, "max_tokens": 5, "password": "", "secret": null, "useToken": true}',
         b"secret:\n  secretName: db\n",
         b"https://example.com:8443/a@b",
+        b"bypass = true\ncompass=north",
+        b"shop@tcp(mysql:3306)/shop",
         b"-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----",
     ],
 )
@@ -68,7 +73,9 @@ def test_ordinary_value_is_not_masked(value: bytes) -> None:
     assert not has_secrets(labelled(b"/app/token_ttl", value))
 
 
-@pytest.mark.parametrize("key", [b"/db/password", b"/a/secrets/db", b"/tls.key", b"a:API_KEY"])
+@pytest.mark.parametrize(
+    "key", [b"/db/password", b"/db/pass", b"/a/secrets/db", b"/tls.key", b"a:API_KEY"]
+)
 def test_value_of_a_key_with_a_secret_name_is_masked(key: bytes) -> None:
     assert masked(labelled(key, b"hunter2")) == MASK
 
@@ -85,6 +92,7 @@ def test_changed_secret_is_visible_as_a_change() -> None:
         b"token ",
         b'token=\\"',
         b"://a:",
+        b"a:b@tcp( ",
         b'pwd:["',
         b"token=|\n",
         b'"tokens":{"a',

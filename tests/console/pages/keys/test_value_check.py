@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from django.core.files.uploadedfile import SimpleUploadedFile
+from django.urls import reverse
 
 from console.models import AuditRow
 from kvserver.admin.values.value_check import problem_of
@@ -15,7 +17,13 @@ from tests.console.support.store import Store
     ("key", "before", "after", "expected"),
     [
         (b"/a", b'{"a": 1}', '{"a": 1,b}', ("JSON", 1, 9)),
-        (b"/a", b"text", '{"a": 1,b}', None),
+        (b"/a", b"text", '{"a": 1,b}', ("JSON", 1, 9)),
+        (b"/a", None, '[{"a": 1,}]', ("JSON", 1, 10)),
+        (b"/a", None, "{{ template }} [text]", None),
+        (b"/a", b"db:\n  host: a\n", "db:\n  host: a\n   port: 1\n", ("YAML", 3, 8)),
+        (b"/a", b'\xef\xbb\xbf{"a": 1}', '\ufeff{"a": 2}', None),
+        (b"/a", b"\xef\xbb\xbf[1]", "\ufeff[1,", ("JSON", 1, 4)),
+        (b"/a.json", None, '\ufeff{"a": 2}', None),
         (b"/a.json", None, "{\n  nope\n}", ("JSON", 2, 3)),
         (b"/a.yaml", None, "a: 1\nb: [1\n", ("YAML", 3, 1)),
         (b"/a.yml", None, "a: 1\n", None),
@@ -85,3 +93,26 @@ def test_new_key_with_a_syntax_error_or_mask_is_saved_only_after_confirmation(
     assert store.get(key) is None
     assert as_editor.post(url, fields | {"anyway": "yes"}).status_code == 302
     assert store.get(key).value == value.encode()
+
+
+def test_uploaded_file_with_a_syntax_error_is_saved_only_after_confirmation(
+    as_editor, store: Store, prefix
+) -> None:
+    key = prefix + b"routes"
+    fields = {"key": key.decode(), "base": store.put(key, b"[1]")}
+
+    def upload(**more: str):
+        file = SimpleUploadedFile("routes", b"[1,")
+        return as_editor.post(reverse("upload_value", args=["one"]), fields | more | {"file": file})
+
+    assert "syntax-error" in states(upload())
+    assert store.get(key).value == b"[1]"
+    assert upload(anyway="yes").status_code == 302
+    assert store.get(key).value == b"[1,"
+
+
+def test_json_with_a_byte_order_mark_is_shown_as_json(as_editor, store: Store, prefix) -> None:
+    store.put(prefix, b'\xef\xbb\xbf{"password": "hunter2",\n"port": 1}')
+    page = page_of(as_editor, prefix)
+    assert select(page, "#shown")[0]["aria-label"] == "Value as JSON"
+    assert "hunter2" not in page.text
