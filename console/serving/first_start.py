@@ -97,8 +97,9 @@ def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
     cluster, _ = Cluster.objects.get_or_create(slug=LOCAL, defaults=defaults)
     if cluster.started_with != text:
         cluster.endpoints = cluster.started_with = text
-        cluster.etcd_cluster_id = ""
-        cluster.save()
+        cluster.etcd_cluster_id = settings.CLUSTER_ID
+        # The console may be running, and may just have stored a renewed certificate.
+        cluster.save(update_fields=["endpoints", "started_with", "etcd_cluster_id", "changed_at"])
     if settings.CLUSTER_ID and cluster.etcd_cluster_id != settings.CLUSTER_ID:
         cluster.etcd_cluster_id = settings.CLUSTER_ID
         cluster.save()

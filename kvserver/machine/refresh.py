@@ -43,8 +43,8 @@ def refresh(machine: Machine) -> None:
         print(f"The settings weren't compared with the cluster's: {failure}.")
         return
 
-    for unit in services.save_state(machine, replace(state, settings=settings)):
-        machine.system.run("systemctl", "try-restart", "--no-block", unit)
+    for unit, action in services.save_state(machine, replace(state, settings=settings)).items():
+        machine.system.run("systemctl", action, "--no-block", unit)
         print(f"Gave {unit} the cluster's current members and settings.")
     _renew_certificates(machine)  # the aliases may have changed
     if not machine.state.runs_console:

@@ -40,6 +40,9 @@ CONSOLE = "keydeck-console.service"
 BACKUP = "keydeck-backup.service"
 TIMER = "keydeck-refresh.timer"
 BOOT_CHECK = "keydeck-boot.service"
+RESTART = "try-restart"
+RELOAD = "try-reload-or-restart"
+"""`RESTART` and `RELOAD` are commands of `systemctl`. Neither starts a unit that is stopped."""
 FIRST_BACKUP_SECONDS = 120.0
 BACKUP_DIRECTORY_UNIT = """\
 [Unit]
@@ -113,9 +116,9 @@ def client_variables(etc: Path, user: str, endpoints: str) -> dict[str, str]:
     }
 
 
-def save_state(machine: Machine, state: State) -> list[str]:
+def save_state(machine: Machine, state: State) -> dict[str, str]:
     """Save the machine's state, and point kvctl, the console and the backup at its cluster. Return
-    the units whose settings have changed."""
+    the units whose settings have changed, each with what it needs: `RESTART` or `RELOAD`."""
     # Write `backup.env` first. If it were older than the state, it would count as the user's edit.
     changed = _configure_clients(machine, state)
     machine.save(state)
@@ -126,34 +129,40 @@ def save_settings(machine: Machine, settings: Settings) -> None:
     save_state(machine, replace(machine.state, settings=settings))
 
 
-def _configure_clients(machine: Machine, state: State) -> list[str]:
+def _configure_clients(machine: Machine, state: State) -> dict[str, str]:
     settings = state.settings
     endpoints = client_urls(settings.addresses)
     proxy = backups.proxy_in(os.environ) if settings.backup_url.startswith("s3:") else {}
     if not proxy.items() <= machine.variables("kvctl").items():
         print(f"  Saving this shell's proxy for S3 in {machine.etc}.")
     # `kvctl doctor` and the console check the backup, and look for a second cluster.
-    monitored = {
-        "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
+    members = {
         "KEYDECK_ENDPOINTS": endpoints,
         "KEYDECK_FORMER_ENDPOINTS": client_urls(settings.former_addresses),
+    }
+    monitored = {
+        "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
         "KEYDECK_BACKUP_URL": settings.backup_url,
         **backups.credentials_in(settings.backup),
         **proxy,
     }
     kvctl = client_variables(machine.etc, "root", endpoints)
     kvctl["KEYDECK_CONSOLE_ADDRESS"] = settings.console_address
-    _replace_shared_variables(machine, "kvctl", kvctl | monitored)
+    _replace_shared_variables(machine, "kvctl", kvctl | members | monitored)
     if not state.runs_console:
-        return []
-    changed = []
+        return {}
+    changed = {}
+    # A restart would interrupt the console's jobs. A reload doesn't update the former endpoints,
+    # but only a restore adds any, and a restore restarts the console.
+    if machine.set_variables("console", members):
+        changed[CONSOLE] = RELOAD
     console = {"KEYDECK_CLUSTER_CERTIFICATES": f"{machine.etc}/console"}
     if _replace_shared_variables(machine, "console", console | monitored):
-        changed.append(CONSOLE)
+        changed[CONSOLE] = RESTART
     backup = settings.backup | proxy | client_variables(machine.etc, "backup", endpoints)
     backup["BACKUP_METRICS"] = Endpoint(state.address, BACKUP_METRICS_PORT).target
     if _replace_shared_variables(machine, "backup", backup) and settings.backup:
-        changed.append(BACKUP)
+        changed[BACKUP] = RESTART
     return changed
 
 

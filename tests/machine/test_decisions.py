@@ -178,6 +178,19 @@ def test_mistake_on_a_member_changes_nothing(installed, line: str, reason: str) 
     installed.refuses(line, reason)
 
 
+def test_new_member_reloads_the_console_and_other_changes_restart_it(installed) -> None:
+    machine = installed.machine
+
+    def console_action(**changes: object) -> str | None:
+        state = replace(machine.state, settings=replace(machine.state.settings, **changes))
+        return services.save_state(machine, state).get(services.CONSOLE)
+
+    assert console_action(addresses=[installed.address, "10.0.0.2"]) == services.RELOAD
+    assert machine.variables("console")["KEYDECK_ENDPOINTS"].endswith("https://10.0.0.2:2379")
+    assert console_action() is None
+    assert console_action(addresses=[installed.address], cluster_id=2) == services.RESTART
+
+
 def test_restore_refuses_without_a_source_and_with_moved_files(installed: LocalSystem) -> None:
     machine = installed.machine
     services.save_settings(machine, replace(machine.state.settings, backup={}))

@@ -21,7 +21,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
 from console.serving.data_directory import create_files
-from console.serving.first_start import check_database
+from console.serving.first_start import check_database, register_connection
 from console.serving.ports import taken
 from console.serving.supervisor import (
     HOST,
@@ -84,9 +84,14 @@ class Command(BaseCommand):
         )
         # Passed by the supervisor to the console's process.
         parser.add_argument("--supervised-as", default="", help=SUPPRESS)
+        # Passed by `systemctl reload`: store the endpoints for the running console, and exit.
+        parser.add_argument("--reload", action="store_true", help=SUPPRESS)
 
     def handle(self, *args: Any, **options: Any) -> None:
         os.umask(0o077)
+        if options["reload"]:
+            register_connection(_connection_name(options), self._endpoints(options, []))
+            return
         with suppress(KeyboardInterrupt):
             self._run(options)
         if not options["supervised_as"]:
@@ -104,11 +109,10 @@ class Command(BaseCommand):
             return
         from console.serving.console import serve  # not needed by the supervisor
 
-        name = "Keydeck" if settings.CLUSTER_ID else "existing cluster"
         serve(
             options["console_host"],
             options["console_port"],
-            options["supervised_as"] or name,
+            _connection_name(options),
             endpoints,
             ready=partial(self._announce, options, endpoints),
         )
@@ -208,3 +212,7 @@ class Command(BaseCommand):
         else:
             self.stdout.write("  Ctrl-C stops it.")
         self.stdout.flush()
+
+
+def _connection_name(options: dict[str, Any]) -> str:
+    return options["supervised_as"] or ("Keydeck" if settings.CLUSTER_ID else "existing cluster")

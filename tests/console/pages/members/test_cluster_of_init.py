@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from django.core.management import call_command
 from django.urls import reverse
 
 from console.domain.alerts import cluster_problems
@@ -44,6 +45,16 @@ def test_connection_is_for_production_and_follows_a_restore(db, settings) -> Non
         register_connection("Keydeck", ["https://10.0.0.1:2379"])
         assert Cluster.objects.get().etcd_cluster_id == settings.CLUSTER_ID
     assert Cluster.objects.get().is_production
+
+
+def test_reload_gives_a_running_console_new_endpoints(db, settings, monkeypatch) -> None:
+    monkeypatch.setattr("os.umask", lambda mask: 0)
+    settings.CLUSTER_ID = "abc"
+    register_connection("Keydeck", ["https://10.0.0.1:2379"])
+    endpoints = ["https://10.0.0.1:2379", "https://10.0.0.2:2379"]
+    call_command("serve", "--no-member", f"--endpoints={','.join(endpoints)}", "--reload")
+    cluster = Cluster.objects.get()
+    assert (cluster.endpoint_list, cluster.etcd_cluster_id) == (endpoints, "abc")
 
 
 def test_several_timelines_are_reported_until_one_is_left(local: Cluster) -> None:
