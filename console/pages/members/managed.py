@@ -19,6 +19,7 @@ from django.template.defaultfilters import pluralize
 from console.pages.members import forms
 from console.web.access import ConsoleRequest
 from console.web.layout import page_context
+from kvserver.admin.health.facts import Member
 
 JOIN_COMMAND = "keydeck invite | ssh ADDRESS keydeck join"
 LEAVE_POINTS = (
@@ -45,8 +46,8 @@ def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpRespo
 
 
 def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view that adds a member. For a cluster created by `keydeck init`, the `keydeck
-    join` command is shown instead."""
+    """Decorate a view that adds or replaces a member. For a cluster created by `keydeck init`, the
+    `keydeck join` command is shown instead."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
@@ -58,23 +59,35 @@ def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
 def _show_join(request: ConsoleRequest) -> HttpResponse:
     health = forms.health_of(request)
     requested_row = forms.row_of(request, health)
-    title = "Add a member"
-    command = JOIN_COMMAND
+    where = "On a working member, as root"
+    replaced = []
     if requested_row:
-        member = requested_row.member
-        title = f"Replace {member.label}"
-        # Use the ID if the name needs quotes, because the local shell would remove the quotes
-        # before ssh passes the command to the remote shell.
-        is_plain = shlex.quote(member.label) == member.label
-        command += f" --replace {member.label if is_plain else member.hex_id}"
+        replaced = [requested_row.member]
+        title = f"Replace {requested_row.member.label}"
+        commands = [(where, _replace_command(requested_row.member))]
+    elif request.resolver_match and request.resolver_match.url_name == "replace_member":
+        replaced = forms.members_of(health) if health.has_member_list else []
+        title = "Replace a member"
+        commands = [(f"Replace {member.label}", _replace_command(member)) for member in replaced]
+        commands = commands or [(where, f"{JOIN_COMMAND} --replace NAME")]
+    else:
+        title = "Add a member"
+        commands = [(where, JOIN_COMMAND)]
     context = page_context("overview", title) | {
         "heading": title,
         "health": health,
-        "chosen": requested_row,
-        "commands": [("On a working member, as root", command)],
+        "replaced": replaced,
+        "commands": commands,
     }
     status = 409 if request.method == "POST" else 200
     return render(request, "members/join.html", context, status=status)
+
+
+def _replace_command(member: Member) -> str:
+    # Use the ID if the name needs quotes, because the local shell would remove the quotes before
+    # ssh passes the command to the remote shell.
+    is_plain = shlex.quote(member.label) == member.label
+    return f"{JOIN_COMMAND} --replace {member.label if is_plain else member.hex_id}"
 
 
 def _show_kubectl_commands(request: ConsoleRequest) -> HttpResponse:

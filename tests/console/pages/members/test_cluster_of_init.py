@@ -19,7 +19,7 @@ from kvserver.backup import delete_timeline, open_target, save_snapshot
 from kvserver.client import Client
 from kvserver.testing.ports import free_ports
 from tests.backup.helpers import write_series, write_users_files
-from tests.console.support.pages import counts, states, texts
+from tests.console.support.pages import counts, states, text_of, texts
 from tests.support.members.servers import wait_until
 
 
@@ -95,6 +95,14 @@ def test_pages_for_members_show_join(local: Cluster, as_admin) -> None:
     assert as_admin.post(page("add_member")).status_code == 409
     replace = as_admin.get(page("replace_member"), {"member": f"{member.ID:x}"})
     assert texts(replace, "main pre") == [f"{join} --replace {member.name}"]
+
+
+def test_replace_without_a_chosen_member_lists_a_command_for_each(local: Cluster, as_admin) -> None:
+    [row] = sampler.poll(local).health.rows
+    shown = as_admin.get(page("replace_member"))
+    assert text_of(shown, "h1") == "Replace a member"
+    [command] = texts(shown, "main pre")
+    assert command.endswith(f"keydeck join --replace {row.member.name}")
 
 
 def test_backup_of_the_service_is_monitored_and_restores_keys(
