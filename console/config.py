@@ -94,6 +94,12 @@ VARIABLES = {
         "The client URLs of members from before a restore, separated by commas. The console raises "
         "an alert if the old cluster responds there. `keydeck restore` sets this variable.",
     ),
+    "KEYDECK_CONSOLE_ADDRESS": Variable(
+        "",
+        "The IP address of the member on whose machine the console runs. The console warns before "
+        "that member is removed or replaced. `keydeck init`, `join` and `restore` set this "
+        "variable.",
+    ),
     "KEYDECK_BACKUP_URL": Variable(
         "",
         "The directory or S3 URL to which `kvctl backup run` backs up the cluster of `serve "

@@ -142,12 +142,12 @@ def _configure_clients(machine: Machine, state: State) -> dict[str, str]:
     }
     monitored = {
         "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
+        "KEYDECK_CONSOLE_ADDRESS": settings.console_address,
         "KEYDECK_BACKUP_URL": settings.backup_url,
         **backups.credentials_in(settings.backup),
         **proxy,
     }
     kvctl = client_variables(machine.etc, "root", endpoints)
-    kvctl["KEYDECK_CONSOLE_ADDRESS"] = settings.console_address
     _replace_shared_variables(machine, "kvctl", kvctl | members | monitored)
     if not state.runs_console:
         return {}

@@ -9,25 +9,24 @@ command gives a member its certificates."""
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import wraps
+from urllib.parse import urlsplit
 
+from django.conf import settings
 from django.http import HttpResponse
 from django.shortcuts import render
 from django.template.defaultfilters import pluralize
 
+from console.models import Cluster
 from console.pages.members import forms
 from console.web.access import ConsoleRequest
 from console.web.layout import page_context
 from kvserver.admin.health.facts import Member
 
 JOIN_COMMAND = "keydeck invite | ssh ADDRESS keydeck join"
-LEAVE_POINTS = (
-    "Its machine keeps the cluster's keys until you run “keydeck leave” there.",
-    "If that machine runs this console and the backup, run “keydeck init” on another member to "
-    "continue them.",
-)
-"""The further consequences of removing a member from a cluster of `keydeck init`."""
+LEAVE_POINT = "Its machine keeps the cluster's TLS keys until you run “keydeck leave” there."
+"""A further consequence of removing a member from a cluster created with `keydeck init`."""
 CLUSTER_SIZES = (1, 3, 5, 7)
 """The cluster sizes to suggest. They are odd: 4 members tolerate no more failures than 3."""
 
@@ -56,6 +55,16 @@ def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
     return wrapper
 
 
+def console_member(cluster: Cluster, members: Iterable[Member]) -> Member | None:
+    """Return the member on whose machine this console runs, if it is one of `members`. That is
+    known only for a cluster created with `keydeck init`."""
+    if cluster.is_from_init:
+        for member in members:
+            if settings.CONSOLE_ADDRESS in (urlsplit(url).hostname for url in member.peer_urls):
+                return member
+    return None
+
+
 def _show_join(request: ConsoleRequest) -> HttpResponse:
     health = forms.health_of(request)
     requested_row = forms.row_of(request, health)
@@ -77,6 +86,7 @@ def _show_join(request: ConsoleRequest) -> HttpResponse:
         "heading": title,
         "health": health,
         "replaced": replaced,
+        "console_member": console_member(request.cluster, replaced),
         "commands": commands,
     }
     status = 409 if request.method == "POST" else 200

@@ -19,7 +19,12 @@ from console.cluster_api import ClusterError, OutcomeUnknown, membership
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
-from console.pages.members.managed import LEAVE_POINTS, unless_from_init, unless_managed
+from console.pages.members.managed import (
+    LEAVE_POINT,
+    console_member,
+    unless_from_init,
+    unless_managed,
+)
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.forms import Form
@@ -141,7 +146,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
     member = row.member
     plan = plan_remove(health, row)
     if request.cluster.is_from_init:
-        plan = replace(plan, points=(*plan.points, *LEAVE_POINTS))
+        plan = replace(plan, points=(*plan.points, LEAVE_POINT))
     page = ChangePage(
         request,
         health,
@@ -153,6 +158,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         verb=f"Remove {member.label}",
         command=etcdctl_for(request.cluster).line("member remove", member.id),
         form=forms.RemoveForm.posted(request),
+        context={"console_member": console_member(request.cluster, [member])},
     )
 
     def apply() -> HttpResponse:
@@ -205,7 +211,8 @@ class ChangePage:
     """The page of a membership change: shows the plan, validates the form and applies the change.
 
     `change` is the kind of change, such as "add". `verb` is the text of the confirmation button,
-    `command` is the equivalent etcdctl command, and `row` is the health of the member to change."""
+    `command` is the equivalent etcdctl command, and `row` is the health of the member to change.
+    `context` has more variables for the template."""
 
     def __init__(
         self,
@@ -220,6 +227,7 @@ class ChangePage:
         command: Any,
         row: MemberHealth | None = None,
         form: Form | None = None,
+        context: dict[str, Any] | None = None,
     ) -> None:
         self._request = request
         self._plan = plan
@@ -237,6 +245,7 @@ class ChangePage:
             "form": self._form,
             "back": forms.return_url(request),
             "next": forms.next_cluster_page(request),
+            **(context or {}),
         }
 
     def respond(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:

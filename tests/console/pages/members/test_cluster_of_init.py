@@ -105,6 +105,22 @@ def test_replace_without_a_chosen_member_lists_a_command_for_each(local: Cluster
     assert command.endswith(f"keydeck join --replace {row.member.name}")
 
 
+@pytest.mark.parametrize(("address", "warns"), [("127.0.0.1", True), ("10.0.0.2", False)])
+def test_only_removing_or_replacing_the_console_machine_warns_of_the_lost_console(
+    local: Cluster, as_admin, settings, address: str, warns: bool
+) -> None:
+    settings.CONSOLE_ADDRESS = address
+    [row] = sampler.poll(local).health.rows
+    chosen = {"member": row.member.hex_id}
+    for name, query in (
+        ("remove_member", chosen),
+        ("replace_member", chosen),
+        ("replace_member", {}),
+    ):
+        assert ("loses-console" in states(as_admin.get(page(name), query))) is warns, name
+    assert "loses-console" not in states(as_admin.get(page("add_member")))
+
+
 def test_backup_of_the_service_is_monitored_and_restores_keys(
     local: Cluster, as_admin, store, prefix: bytes, monkeypatch
 ) -> None:
