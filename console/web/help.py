@@ -196,8 +196,9 @@ PAGES: dict[str, tuple[str, ...]] = {
     ),
     "key_access": ("The users who may read or change this key, with the role that allows it.",),
     "enable_auth": (
-        "Creates the root user and a separate user for this console, then requires every client "
-        "to sign in. The console saves its own credentials first, so it keeps its access.",
+        "Creates the root user, then requires every client to authenticate. To keep its access, "
+        "the console first creates its own user. In a cluster created with keydeck init, it uses "
+        "its certificate instead.",
     ),
     "team_access": (
         "Creates a role with access to one prefix, and gives it to the team's users. Use the same "

@@ -2,7 +2,10 @@
 
 Enabling authentication could lock the console out, because a password can't be tested while
 authentication is off. The console therefore first creates its own etcd user with the root role, and
-saves that user's password."""
+saves that user's password.
+
+In a cluster created with `keydeck init`, the console has root's certificate and keeps using it. A
+restore to an earlier time would remove a new user, and lock the console out."""
 
 from __future__ import annotations
 
@@ -76,23 +79,24 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
     form = SwitchForm.posted(request)
     form.creates_root = ROOT not in existing_users
     root_password = form.cleaned_data["password"] if form.is_valid() else ""
-    name = _console_user_name(request.cluster, existing_users)
-    password = steps.generate_password()
-    plan = [
-        *_root_steps(request, existing_users, root_password),
-        *_console_steps(request, existing_users, name, password),
-    ]
+    plan = _root_steps(request, existing_users, root_password)
+    name = password = ""
+    if not request.cluster.is_from_init:
+        name = _console_user_name(request.cluster, existing_users)
+        password = steps.generate_password()
+        plan += _console_steps(request, existing_users, name, password)
     if form.is_valid() and is_confirmed(request):
         for step in plan:
             step.apply(request)
-        _store_credentials(request, name, password)
+        if name or request.cluster.etcd_user:
+            _store_credentials(request, name, password)
         return _enable(request, form)
     reading = reading_of(request)
     context: dict[str, Any] = {"steps": plan, "console_user": name, "reading": reading}
     if reading.directory:
         user_groups = users_by_access(reading.directory)
         context |= {
-            "admins": list(dict.fromkeys([ROOT, name, *user_groups.admins])),
+            "admins": list(dict.fromkeys([ROOT, name or ROOT, *user_groups.admins])),
             "limited": [user for user in user_groups.limited if user not in (ROOT, name)],
             "without": [user for user in user_groups.without if user not in (ROOT, name)],
         }
@@ -138,11 +142,13 @@ def _console_steps(
 
 
 def _store_credentials(request: ConsoleRequest, name: str, password: str) -> None:
+    """Save the console's etcd user. If `name` is empty, the connection uses its certificate."""
     cluster = request.cluster
     cluster.etcd_user = name
     cluster.etcd_password_encrypted = encrypt(password)
     cluster.save(update_fields=["etcd_user", "etcd_password_encrypted", "changed_at"])
-    note(request, "change connection", cluster.name, detail=f"etcd user {name}", cluster=cluster)
+    detail = f"etcd user {name}" if name else "no etcd user"
+    note(request, "change connection", cluster.name, detail=detail, cluster=cluster)
 
 
 def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
@@ -152,7 +158,7 @@ def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
     try:
         auth.user_names(Reader(with_stored_user(cluster)))
     except (Denied, SignInRejected) as error:  # another client has changed the console's user
-        user = cluster.etcd_user
+        user = cluster.etcd_user or ROOT
         detail = error.message
         note(
             request,

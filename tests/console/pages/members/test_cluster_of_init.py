@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from django.core.management import call_command
 from django.urls import reverse
 
+from console.cluster_api import Reader, auth
+from console.cluster_api.client_pool import clients
 from console.domain.alerts import cluster_problems
 from console.domain.byte_text import show
+from console.encryption import encrypt
 from console.jobs import runner
 from console.models import LOCAL, Cluster
 from console.monitoring.continuous_backup import backup_state
@@ -20,7 +24,9 @@ from kvserver.client import Client
 from kvserver.testing.ports import free_ports
 from tests.backup.helpers import write_series, write_users_files
 from tests.console.support.pages import counts, states, text_of, texts
-from tests.support.members.servers import wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, wait_until
 
 
 def page(name: str) -> str:
@@ -119,6 +125,51 @@ def test_only_removing_or_replacing_the_console_machine_warns_of_the_lost_consol
     ):
         assert ("loses-console" in states(as_admin.get(page(name), query))) is warns, name
     assert "loses-console" not in states(as_admin.get(page("add_member")))
+
+
+@pytest.fixture
+def secured(local: Cluster, settings, tmp_path: Path) -> Iterator[Cluster]:
+    """A connection with root's certificate, to a member whose authentication is off."""
+    authority = Authority()
+    root = authority.issue_client("root")
+    certificate, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
+    ca, _ = authority.identity.write(tmp_path, "ca")
+    flags = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
+    flags += ["--client-cert-auth", "--bcrypt-cost=4"]
+    tls = {
+        "tls_ca": authority.certificate,
+        "tls_certificate": root.certificate,
+        "tls_key": root.key,
+    }
+    with running_cluster(KEYDECK, tmp_path, flags=flags, tls=tls) as [server]:
+        with server.client() as client:
+            settings.CLUSTER_ID = f"{client.status().header.cluster_id:x}"
+            client.add_user("root", "unused")
+        local.endpoints = server.client_url
+        local.tls_ca = authority.certificate.decode()
+        local.tls_certificate = root.certificate.decode()
+        local.tls_key_encrypted = encrypt(root.key.decode())
+        local.save()
+        yield local
+        clients.close()
+
+
+ENABLE = {"reason": "it was off by mistake"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("stored_user", ["", "keydeck-console"])
+def test_enabling_authentication_keeps_the_certificate_and_creates_no_user(
+    secured: Cluster, as_admin, stored_user: str
+) -> None:
+    secured.etcd_user = stored_user
+    secured.etcd_password_encrypted = encrypt("lost in a restore" if stored_user else "")
+    secured.save()
+    assert texts(as_admin.get(page("enable_auth")), "[data-state=keeps-all] b") == ["root"]
+    assert "auth-on" in states(as_admin.post(page("enable_auth"), ENABLE, follow=True))
+    secured.refresh_from_db()
+    assert secured.etcd_user == ""
+    assert auth.user_names(Reader(secured)) == ["root"]
 
 
 def test_backup_of_the_service_is_monitored_and_restores_keys(
