@@ -44,7 +44,7 @@ from kvserver.admin.history.replay import compact_revision
 from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.admin.permissions import first_unwritable
-from kvserver.client import Client, ClientConfig
+from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.proto import rpc_pb2
 
@@ -355,6 +355,14 @@ class Reader:
         """Look for a second cluster with the CAs of this cluster of `keydeck init`."""
         cluster_id = int(settings.CLUSTER_ID, 16)
         return find_second_cluster(self._config, cluster_id, settings.FORMER_ENDPOINTS)
+
+    def is_auth_off(self) -> bool:
+        """Whether the cluster reports that authentication is off; False if it doesn't respond. Use
+        this to poll only Keydeck, because etcd writes the request to its log."""
+        with suppress(CallFailed, ClusterError):
+            client = self._client.with_options(timeout_seconds=STATUS_SECONDS)
+            return not client.auth_status().enabled
+        return False
 
     def compare_revisions(self, health: Health) -> Finding | None:
         """Return a finding if linearizable reads prove that the members' data differs."""

@@ -17,6 +17,7 @@ from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
 from console.monitoring.known_events import DefragmentationStep, KnownEvents, known_events
 from console.monitoring.revision_drop import RevisionDrop
+from kvserver.admin.health.doctor_checks import AUTH_DISABLED
 from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.model import Finding, Health, Severity, State, in_words
 from kvserver.admin.health.revision_check import has_revision_gap
@@ -242,6 +243,8 @@ class Sampler:
         if state.divergence:
             health = _with_finding(health, state.divergence)
         if cluster.is_from_init:
+            if health.has_quorum and Reader(cluster).is_auth_off():
+                health = _with_finding(health, AUTH_DISABLED)
             health = with_second_cluster(health, state.second_cluster.latest(cluster, now))
         to_add = _endpoints_to_add(members, working_endpoints)
         return Poll(

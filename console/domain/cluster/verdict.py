@@ -15,6 +15,7 @@ LINKS = {
     "quorum-lost": ("View recovery steps", "recovery"),
     "data-corrupt": ("Compare members", "hashes"),
     "revision-dropped": ("View backups", "snapshots"),
+    "auth-disabled": ("View access", "users"),
     "database-full": FREE_SPACE,
     "near-quota": FREE_SPACE,
     "fragmented": FREE_SPACE,

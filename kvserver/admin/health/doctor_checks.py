@@ -295,6 +295,16 @@ def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Fin
     yield Finding("never-compacted", severity, "No compaction", summary, advice)
 
 
+AUTH_DISABLED = Finding(
+    "auth-disabled",
+    Severity.WARN,
+    "Authentication is off",
+    "Users exist, but authentication is off, so every client has full access.",
+    "Make sure that all clients have their credentials, then enable authentication.",
+    "kvctl auth enable",
+)
+
+
 def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Finding]:
     """Report these security risks:
 
@@ -314,14 +324,7 @@ def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Findin
         if auth_status(client).enabled:
             return
         if client.list_users().users:
-            yield Finding(
-                "auth-disabled",
-                Severity.WARN,
-                "Authentication is off",
-                "Users exist, but authentication is off, so every client has full access.",
-                "Make sure that all clients have their credentials, then enable authentication.",
-                "kvctl auth enable",
-            )
+            yield AUTH_DISABLED
         elif unguarded:
             summary = f"Anyone who can reach {', '.join(unguarded)} can read and change all keys."
             advice = "Create users, and enable authentication."

@@ -23,6 +23,7 @@ from kvserver.backup import delete_timeline, open_target, save_snapshot
 from kvserver.client import Client
 from kvserver.testing.ports import free_ports
 from tests.backup.helpers import write_series, write_users_files
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import counts, states, text_of, texts
 from tests.support.access.certificates import Authority
 from tests.support.members.clusters import running_cluster
@@ -187,3 +188,22 @@ def test_backup_of_the_service_is_monitored_and_restores_keys(
     assert counts(as_admin.post(page("restore_keys"), form, follow=True))["create"] == 1
     commands = texts(as_admin.get(page("recovery"), {"restore": "all"}), "main pre")
     assert commands[0] == "keydeck restore" and len(commands) == 2
+
+
+@pytest.mark.integration
+def test_authentication_that_is_off_is_a_problem_only_in_a_cluster_from_init(
+    secured: Cluster, as_admin, settings
+) -> None:
+    def is_reported() -> bool:
+        clear_sampler_cache()
+        problems = cluster_problems(sampler.poll(secured).health)
+        return "auth-disabled" in [problem.kind for problem in problems]
+
+    assert is_reported()
+    assert "Authentication is off" in text_of(as_admin.get(page("overview")), "#verdict")
+    cluster_id = settings.CLUSTER_ID
+    settings.CLUSTER_ID = ""
+    assert not is_reported()
+    settings.CLUSTER_ID = cluster_id
+    as_admin.post(page("enable_auth"), ENABLE)
+    assert not is_reported()
