@@ -21,7 +21,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 from kvserver.admin.health.facts import Member, Server
-from kvserver.admin.health.membership_plan import start_flags
+from kvserver.admin.health.membership_plan import check_name, start_flags
 from kvserver.admin.health.model import Health, MemberHealth
 
 PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
@@ -39,6 +39,9 @@ def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> 
         return forms.no_such_member(request, health)
     form = forms.StartForm.previewed(request)
     form.full_clean()
+    name_check = check_name(form.cleaned_data.get("name", ""), forms.members_of(health))
+    if not member.is_started and not name_check.is_met:
+        form.add_error("name", f"{name_check.text}.")
     name = member.name or form.cleaned_data.get("name", "")
     client_url = form.cleaned_data.get("client_url", "")
     # Reuse the steps of a replacement. The ID 0 means that there is no old member.

@@ -58,7 +58,7 @@ def add_member(request: WriteRequest) -> HttpResponse:
     name = values.get("name", "")
     kind = values.get("kind") or "learner"
     as_voter = kind == "voter"
-    plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter)
+    plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter, name=name)
     page = ChangePage(
         request,
         health,

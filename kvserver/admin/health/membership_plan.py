@@ -179,9 +179,15 @@ def bad_peer_urls(urls: Sequence[str]) -> str:
 
 
 def plan_add(
-    health: Health, members: Sequence[Member], urls: Sequence[str], *, as_voter: bool
+    health: Health,
+    members: Sequence[Member],
+    urls: Sequence[str],
+    *,
+    as_voter: bool,
+    name: str = "",
 ) -> Plan:
-    """Preview adding a member with the peer URLs `urls`, as a voter or as a learner."""
+    """Preview adding a member with the peer URLs `urls`, as a voter or as a learner. `name` is the
+    name with which the member will be started, if that is known."""
     before = quorum_of(health.rows)
     after = Quorum(before.voters + 1, before.up, before.unsure) if as_voter else before
     waiting = [row.member for row in health.rows if row.state is State.NOT_STARTED]
@@ -197,6 +203,8 @@ def plan_add(
             f"Start or remove {', '.join(member.label for member in waiting)} first",
         ),
         Check("urls-unused", not used, "; ".join(used)),
+        check_name(name, members),
+        _check_peer_tls(urls, members),
     ]
     if before.needed <= before.up < before.voters:  # a voter is down (spec/cluster.md §3.6)
         text = "The cluster may reject this while a voter is unavailable: repair or remove it first"
@@ -229,6 +237,20 @@ def plan_add(
         )
     points += _size_advice(before.voters + 1)
     return Plan(before, after, tuple(checks), tuple(points))
+
+
+def check_name(name: str, members: Sequence[Member]) -> Check:
+    """Check that no member has the name of a new member, which couldn't start otherwise."""
+    is_taken = any(member.is_started and member.name == name for member in members)
+    text = f"A member is already named {name}: choose another name, or remove that member first"
+    return Check("name-unused", not is_taken, text)
+
+
+def _check_peer_tls(urls: Sequence[str], members: Sequence[Member]) -> Check:
+    existing = {urlsplit(url).scheme for member in members for url in member.peer_urls}
+    is_plain = any(urlsplit(url).scheme == "http" for url in urls)
+    text = "All members use TLS between each other, so the peer addresses must start with https://"
+    return Check("uses-tls", not (is_plain and existing == {"https"}), text)
 
 
 def plan_promote(health: Health, row: MemberHealth) -> Plan:

@@ -70,6 +70,32 @@ def test_member_cannot_be_added_while_another_has_not_started() -> None:
     assert unmet(plan) == ["all-started", "urls-unused"]
 
 
+def test_name_of_a_member_can_be_reused_only_after_its_removal() -> None:
+    members = [member(1), member(2), member(3)]
+    for current, expected in ((members, ["name-unused"]), (members[:2], [])):
+        plan = plan_add(health(*current), current, ["http://h4:2380"], as_voter=False, name="m3")
+        assert unmet(plan) == expected
+
+
+@pytest.mark.parametrize(
+    ("existing", "added", "expected"),
+    [
+        (("https", "https"), ("http",), ["uses-tls"]),
+        (("https", "https"), ("https", "http"), ["uses-tls"]),
+        (("https", "https"), ("https",), []),
+        (("https", "http"), ("http",), []),
+        (("http", "http"), ("https",), []),
+    ],
+)
+def test_peer_url_without_tls_is_rejected_if_all_members_use_tls(existing, added, expected) -> None:
+    members = [
+        replace(member(number), peer_urls=(f"{scheme}://h{number}:2380",))
+        for number, scheme in enumerate(existing, 1)
+    ]
+    urls = [f"{scheme}://h4:2380" for scheme in added]
+    assert unmet(plan_add(health(*members), members, urls, as_voter=False)) == expected
+
+
 def test_adding_a_member_while_a_voter_is_down_has_a_warning() -> None:
     found = health(member(1), member(2), member(3, up=False))
     plan = plan_add(found, [], ["http://h4:2380"], as_voter=False)

@@ -261,6 +261,8 @@ def test_member_is_added_started_promoted_and_removed(
     assert response.status_code == 302, plain(response.text)
     member_id = ids(three)[peer]
     start = as_operator.get(response.headers["Location"]).text
+    renamed = as_operator.get(page("start_member", member=member_id, name="m0"))
+    assert errors(renamed) == {"name"} and "--name=m0" not in renamed.text
     cluster_flag = re.search(r"--initial-cluster=(\S+)", start)
     assert cluster_flag and f"m9={peer}" in cluster_flag[1]
     # Not started: nothing else may be added, and it cannot be promoted.
@@ -364,6 +366,8 @@ def test_invalid_peer_urls_and_member_ids_are_rejected(as_operator, three) -> No
     assert as_operator.get(page("remove_member", member="1234")).status_code == 404
     taken = as_operator.get(page("add_member", peer_urls=three[0].peer_url))
     assert unmet(taken) == ["urls-unused"] and "m0" in text_of(taken, ".unmet")
+    named = as_operator.post(page("add_member"), {"name": "m0", "peer_urls": "http://h:1"})
+    assert (named.status_code, unmet(named)) == (422, ["name-unused"])
     assert audit() == []
 
 
