@@ -34,7 +34,7 @@ class FilterForm(Form):
         max_length=200,
         widget=forms.SearchInput(
             {
-                "placeholder": "Account, cluster, action or key",
+                "placeholder": "Account, action, key or reason",
                 "autocomplete": "off",
                 "data-hotkey": "/",
             }
@@ -73,6 +73,7 @@ class FilterForm(Form):
                 | Q(cluster_name__icontains=text)
                 | Q(action__icontains=text)
                 | Q(target__icontains=text)
+                | Q(detail__icontains=text)
             )
         for name, column in COLUMNS.items():
             if value := given.get(name):

@@ -108,7 +108,13 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     cluster itself is not changed."""
     cluster = get_object_or_404(Cluster, slug=slug)
     if request.method == "POST":
-        note(request, "remove connection", cluster.name, detail=_audit_detail(cluster))
+        note(
+            request,
+            "remove connection",
+            cluster.name,
+            cluster=cluster,
+            detail=_audit_detail(cluster),
+        )
         cluster.delete()
         messages.success(request, f"Connection {cluster.name} was removed.")
         return redirect("clusters")

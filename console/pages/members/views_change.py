@@ -136,7 +136,8 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         messages.success(request, f"{member.label} now has the peer addresses {', '.join(urls)}.")
         return redirect(forms.return_url(request))
 
-    return page.respond("update member", f"{member.label} {' '.join(urls)}", apply)
+    previous = f"previous addresses: {' '.join(member.peer_urls)}"
+    return page.respond("update member", f"{member.label} {' '.join(urls)}", apply, previous)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -248,10 +249,12 @@ class ChangePage:
             **(context or {}),
         }
 
-    def respond(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:
+    def respond(
+        self, action: str, target: str, apply: Callable[[], HttpResponse], detail: str = ""
+    ) -> HttpResponse:
         """Show the preview or, after a valid and confirmed POST, call `apply`.
 
-        `action` and `target` describe the change in the audit log."""
+        `action`, `target` and `detail` describe the change in the audit log."""
         if self._request.method != "POST":
             return self._show()
         if not self._plan.is_ready:
@@ -260,14 +263,16 @@ class ChangePage:
             self._errors["confirm"] = WRONG_NAME
         if self._errors or not self._form.is_valid():
             return self._show()
-        return self._apply(action, target, apply)
+        return self._apply(action, target, apply, detail)
 
-    def _apply(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:
+    def _apply(
+        self, action: str, target: str, apply: Callable[[], HttpResponse], detail: str
+    ) -> HttpResponse:
         request = self._request
         try:
             with recorded(request, action, target, command=str(self._command)) as audit:
-                if reason := self._form.cleaned_data.get("reason"):
-                    audit.detail = f"reason: {reason}"
+                reason = self._form.cleaned_data.get("reason")
+                audit.detail = f"reason: {reason}" if reason else detail
                 return apply()
         except OutcomeUnknown as error:
             self._errors["checks"] = OUTCOME_UNKNOWN.format(error.message)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 from django.urls import reverse
 
-from console.models import AuditRow
+from console.models import AuditRow, Cluster
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, streamed
 
@@ -61,6 +61,18 @@ def test_audit_rows_can_be_filtered_by_every_field(as_root) -> None:
     assert exported_rows(as_root, until="2026-05-01") == ["key-1 olga"]
     assert exported_rows(as_root, q="script") == [f"key-3 {HOSTILE}"]
     assert exported_rows(as_root, account="olga", outcome="done", q="key") == ["key-1 olga"]
+
+
+def test_audit_search_finds_the_reason_of_a_change(as_root) -> None:
+    AuditRow.objects.create(action="remove member", target="m3", detail="reason: ticket 4711")
+    assert len(exported_rows(as_root, q="Ticket 4711")) == 1
+
+
+def test_filter_by_cluster_finds_the_removal_of_its_connection(as_root) -> None:
+    Cluster.objects.create(slug="north", name="north", endpoints="http://127.0.0.1:1")
+    as_root.post(reverse("remove_cluster", args=["north"]))
+    assert not Cluster.objects.exists()
+    assert len(exported_rows(as_root, cluster="north", action="remove connection")) == 1
 
 
 @pytest.mark.usefixtures("rows")

@@ -311,6 +311,7 @@ def test_member_is_added_started_promoted_and_removed(
         ("remove member", "done"),
     ]
     assert "the test is over" in AuditRow.objects.get(action="remove member").detail
+    assert AuditRow.objects.get(action="update member").detail == f"previous addresses: {peer}"
 
 
 @pytest.mark.usefixtures("settled")
