@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from console.cluster_api import NoLeader, Reader, check_endpoint
+from console.domain.cluster.endpoints import endpoints_to_add, responding_endpoints
 from console.models import Cluster
 from console.monitoring.known_events import DefragmentationStep, KnownEvents, known_events
 from console.monitoring.revision_drop import RevisionDrop
@@ -231,11 +232,10 @@ class Sampler:
             member.id: now - state.seen_at[member.id] if member.id in state.seen_at else None
             for member in members
         }
-        responding = _responding_endpoints(members)
+        responding = responding_endpoints(members)
         configured = set(map(check_endpoint, cluster.endpoint_list))
-        working_endpoints = responding & configured
         health, behind_tunnel = _explain_unreachable(health, configured, state.last)
-        if responding and not working_endpoints and not is_member_busy:
+        if responding and not responding & configured and not is_member_busy:
             health = _with_finding(health, ENDPOINTS_DOWN)
         if dropped := state.revision_drop.check(health, now):
             health = _with_finding(health, dropped)
@@ -246,7 +246,7 @@ class Sampler:
             if health.has_quorum and Reader(cluster).is_auth_off():
                 health = _with_finding(health, AUTH_DISABLED)
             health = with_second_cluster(health, state.second_cluster.latest(cluster, now))
-        to_add = _endpoints_to_add(members, working_endpoints)
+        to_add = endpoints_to_add(members, configured)
         return Poll(
             health,
             seen,
@@ -255,17 +255,6 @@ class Sampler:
             defragmentation=step,
             endpoints_to_add=to_add,
         )
-
-
-def _endpoints_to_add(members: Sequence[Member], used: set[str]) -> list[str]:
-    """Compute `Poll.endpoints_to_add`. `used` has the connection's endpoints that respond."""
-    voters = [member for member in members if member.status and not member.is_learner]
-    # An endpoint is direct if it is a voter's own address, and not that of a proxy, for example.
-    is_direct = any(voter.reached_at in used.intersection(voter.endpoints) for voter in voters)
-    depends_on_one_member = is_direct and len(used) == 1
-    if not used or depends_on_one_member:
-        return [voter.reached_at for voter in voters if voter.reached_at not in used]
-    return []
 
 
 def _divergence(cluster: Cluster, health: Health, known: Finding | None) -> Finding | None:
@@ -293,7 +282,7 @@ def _explain_unreachable(
     if they are among `routes`, the connection's endpoints. An address at which another member
     responds now doesn't count, because it is a load balancer or a tunnel."""
     members = [row.member for row in health.rows]
-    shared = _responding_endpoints(members)
+    shared = responding_endpoints(members)
     hanging = []
     behind_tunnel = set()
     for row in health.rows:
@@ -339,11 +328,6 @@ def _is_tolerance_known(health: Health, behind_tunnel: Collection[int]) -> bool:
     voters = [row for row in health.rows if not row.member.is_learner]
     hidden = sum(row.member.id in behind_tunnel for row in voters)
     return not hidden or sum(row.is_dependable for row in voters) + hidden <= health.quorum
-
-
-def _responding_endpoints(members: Sequence[Member]) -> set[str]:
-    responding = [member for member in members if member.status]
-    return {url for member in responding for url in (member.reached_at, *member.also_reached_at)}
 
 
 sampler = Sampler()

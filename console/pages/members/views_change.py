@@ -15,8 +15,10 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError, OutcomeUnknown, membership
+from console.cluster_api import ClusterError, OutcomeUnknown, check_endpoint, membership
+from console.domain.cluster.endpoints import sole_member
 from console.domain.roles import Role
+from console.models import Cluster
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
 from console.pages.members.managed import (
@@ -31,6 +33,7 @@ from console.web.forms import Form
 from console.web.key_urls import query_url
 from console.web.layout import page_context
 from kvserver.admin.health.membership_plan import (
+    Check,
     Plan,
     plan_add,
     plan_move,
@@ -146,6 +149,8 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
     plan = plan_remove(health, row)
+    if plan.after.voters:  # the last voter can't be removed anyway
+        plan = replace(plan, checks=(*plan.checks, _check_endpoints(request.cluster, health, row)))
     if request.cluster.is_from_init:
         plan = replace(plan, points=(*plan.points, LEAVE_POINT))
     page = ChangePage(
@@ -168,6 +173,19 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         return redirect(forms.return_url(request))
 
     return page.respond("remove member", f"{member.label} {member.hex_id}", apply)
+
+
+def _check_endpoints(cluster: Cluster, health: Health, row: MemberHealth) -> Check:
+    """Check that the connection can still reach the cluster without the member in `row`."""
+    configured = set(map(check_endpoint, cluster.endpoint_list))
+    return Check(
+        "keeps-endpoint",
+        sole_member(forms.members_of(health), configured) is not row.member,
+        f"The console would lose access, because this connection reaches the cluster only through "
+        f"{row.member.label}. A console admin can click “Use all members” to add the addresses of "
+        "the other members.",
+        remedy="edit_cluster",
+    )
 
 
 def _removal_endpoint(health: Health, row: MemberHealth) -> Any:

@@ -184,6 +184,28 @@ def test_connection_with_one_endpoint_names_the_others(
         clients.close()
 
 
+def test_removal_of_the_only_endpoint_is_refused_until_all_members_are_used(
+    as_operator, as_admin, cluster, three
+) -> None:
+    cluster.endpoints = f"{three[0].client_url}\nhttp://127.0.0.1:{free_port()}"
+    cluster.save()
+    before = ids(three)
+    removal = page("remove_member", member=before[three[0].name])
+    wait_until(
+        lambda: unmet(as_operator.get(removal)) == ["keeps-endpoint"], SECONDS_MAX, "a check"
+    )
+    refused = as_operator.post(removal, {"member": before[three[0].name], "reason": "it is old"})
+    assert refused.status_code == 422 and ids(three) == before
+    assert "Use all members" in text_of(refused, ".unmet")
+    assert not select(refused, "#use-all-members")
+    assert not unmet(as_operator.get(page("remove_member", member=before[three[1].name])))
+
+    [button] = select(as_admin.get(removal), "#use-all-members")
+    cluster.endpoints = text_of(as_admin.get(button["href"]), "[name=endpoints]")
+    cluster.save()
+    wait_until(lambda: not unmet(as_operator.get(removal)), SECONDS_MAX, "the check is met")
+
+
 def test_connection_test_offers_the_other_members(as_admin, three) -> None:
     fields = {"name": "new", "environment": "staging", "endpoints": three[0].client_url, "test": 1}
     [button] = select(as_admin.post(reverse("new_cluster"), fields), "[data-add-endpoints]")

@@ -1,0 +1,47 @@
+"""Decides whether a connection depends on one member, and which addresses it should get.
+
+In all functions, `configured` has the connection's endpoints, in their normalized form."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from kvserver.admin.health.facts import Member
+from kvserver.client import Endpoint
+
+
+def responding_endpoints(members: Sequence[Member]) -> set[str]:
+    """Return all addresses at which a member has responded."""
+    reached = {member.reached_at for member in members if member.status}
+    return reached.union(*(member.also_reached_at for member in members))
+
+
+def sole_member(members: Sequence[Member], configured: set[str]) -> Member | None:
+    """Return the member without which the connection would have no working endpoint, or None.
+
+    Only a member's own addresses count. An address that no member advertises, or that several do,
+    belongs to a tunnel or a load balancer, which can also lead to another member."""
+    if working := configured & responding_endpoints(members):
+        for member in members:
+            others = (_advertised(other) for other in members if other is not member)
+            if working <= _advertised(member).difference(*others):
+                return member
+    return None
+
+
+def endpoints_to_add(members: Sequence[Member], configured: set[str]) -> list[str]:
+    """Return the addresses of the responding voters that the connection lacks, if it depends on one
+    member or has no working endpoint."""
+    if configured & responding_endpoints(members) and not sole_member(members, configured):
+        return []
+    voters = [member for member in members if member.status and not member.is_learner]
+    return [voter.reached_at for voter in voters if voter.reached_at not in configured]
+
+
+def _advertised(member: Member) -> set[str]:
+    urls = set()
+    for url in member.endpoints:
+        with suppress(ValueError):
+            urls.add(str(Endpoint.parse(url)))
+    return urls
