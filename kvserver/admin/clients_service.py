@@ -1,14 +1,17 @@
 """Calls of Keydeck's Clients service, which lists and disconnects clients. etcd doesn't have it.
 
-A member knows only its own clients, so each call goes to all endpoints. A function raises
-`CallFailed` only if the call fails on every endpoint."""
+A member knows only its own clients, so each call goes to all `endpoints`, which default to those of
+the client. A function raises `CallFailed` only if the call fails on every endpoint."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 from kvserver.admin.fan_out import fan_out
 from kvserver.client.client import Client
+from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
 from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code
@@ -22,26 +25,42 @@ PREFERRED_ERROR_CODES = (
 )
 """If the members fail with different errors, the error whose code comes first here is raised."""
 
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Combined(Generic[T]):
+    """The items that the members have returned, and the endpoints whose items are missing."""
+
+    items: list[T]
+    unanswered: list[Endpoint]
+
 
 def list_clients(
-    client: Client, seconds: float, address: str = ""
-) -> list[clients_pb2.ConnectedClient]:
+    client: Client, seconds: float, address: str = "", endpoints: Sequence[Endpoint] = ()
+) -> Combined[clients_pb2.ConnectedClient]:
     """List the clients connected to all endpoints, busiest first. With `address`, return only that
     client and its watches. `seconds` is the timeout. Raises `CallFailed` if the call fails on all
     endpoints; on etcd, the code is UNIMPLEMENTED."""
     request = clients_pb2.ClientsRequest(address=address)
-    responses = _call_all(client, lambda stubs: stubs.clients.List, request, seconds)
+    responses, unanswered = _call_all(
+        client, endpoints, lambda stubs: stubs.clients.List, request, seconds
+    )
     # Remove duplicates, because two endpoints may lead to the same member.
     by_address = {item.address: item for response in responses for item in response.clients}
-    return sorted(by_address.values(), key=traffic_bytes, reverse=True)
+    return Combined(sorted(by_address.values(), key=traffic_bytes, reverse=True), unanswered)
 
 
-def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.BusyKey]:
+def busy_keys(
+    client: Client, seconds: int, timeout: float, endpoints: Sequence[Endpoint] = ()
+) -> Combined[clients_pb2.BusyKey]:
     """Count requests on all endpoints for `seconds` and return the busiest keys and ranges first.
     `timeout` is the additional time allowed for the call. Raises `CallFailed` if the call fails on
     all endpoints."""
     request = clients_pb2.BusyKeysRequest(seconds=seconds)
-    responses = _call_all(client, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout)
+    responses, unanswered = _call_all(
+        client, endpoints, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout
+    )
     total: dict[tuple[bytes, bytes], clients_pb2.BusyKey] = {}
     by_member = {response.member_id: response for response in responses}
     for response in by_member.values():
@@ -50,38 +69,55 @@ def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.
             if summed is not item:
                 summed.reads += item.reads
                 summed.writes += item.writes
-    return sorted(total.values(), key=lambda item: item.reads + item.writes, reverse=True)
+    busiest = sorted(total.values(), key=lambda item: item.reads + item.writes, reverse=True)
+    return Combined(busiest, unanswered)
 
 
 def traffic_bytes(client: clients_pb2.ConnectedClient) -> int:
     return client.bytes_received + client.bytes_sent
 
 
-def disconnect(client: Client, seconds: float, address: str) -> None:
+def disconnect(
+    client: Client, seconds: float, address: str, endpoints: Sequence[Endpoint] = ()
+) -> None:
     """Disconnect the client at `address`. Raises `CallFailed`, with NOT_FOUND if there is none."""
     request = clients_pb2.DisconnectRequest(address=address)
-    _call_all(client, lambda stubs: stubs.clients.Disconnect, request, seconds)
+    _call_all(client, endpoints, lambda stubs: stubs.clients.Disconnect, request, seconds)
 
 
 def cancel_watch(
-    client: Client, seconds: float, address: str, stream_id: int, watch_id: int
+    client: Client,
+    seconds: float,
+    address: str,
+    stream_id: int,
+    watch_id: int,
+    endpoints: Sequence[Endpoint] = (),
 ) -> None:
     """Cancel a client's watch. Raises `CallFailed`, with NOT_FOUND if there is no such watch."""
     request = clients_pb2.CancelWatchRequest(
         address=address, stream_id=stream_id, watch_id=watch_id
     )
-    _call_all(client, lambda stubs: stubs.clients.CancelWatch, request, seconds)
+    _call_all(client, endpoints, lambda stubs: stubs.clients.CancelWatch, request, seconds)
 
 
 def _call_all(
-    client: Client, select_method: MethodSelector, request: Any, seconds: float
-) -> list[Any]:
-    """Call all endpoints and return the successful responses. Raises `CallFailed` if all calls
-    fail."""
-    results = fan_out(client, client.config.endpoints, select_method, request, seconds)
+    client: Client,
+    endpoints: Sequence[Endpoint],
+    select_method: MethodSelector,
+    request: Any,
+    seconds: float,
+) -> tuple[list[Any], list[Endpoint]]:
+    """Call all endpoints, and return the successful responses and the endpoints that didn't answer.
+    Raises `CallFailed` if all calls fail."""
+    results = fan_out(client, endpoints or client.config.endpoints, select_method, request, seconds)
     responses = [result.response for result in results if result.response is not None]
     if responses:
-        return responses
+        # NOT_FOUND is an answer: the client is connected to another member.
+        return responses, [
+            result.endpoint
+            for result in results
+            if result.failure is not None and result.failure.code is not Code.NOT_FOUND
+        ]
     failures = [result.failure for result in results if result.failure is not None]
     raise min(failures, key=_preference_rank)
 

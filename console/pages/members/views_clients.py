@@ -11,20 +11,22 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError
 from console.cluster_api.connected_clients import (
     BusyKey,
     busy_keys,
     cancel_watch,
     connected_clients,
     disconnect,
+    missing_members,
 )
 from console.domain.byte_text import range_words
 from console.domain.roles import Role
+from console.pages.members import forms
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import attempt, cluster_error, plain
+from console.web.errors import attempt, plain
 from console.web.key_urls import query_url
 from console.web.layout import page_context
+from kvserver.admin.health.facts import Member
 from kvserver.client.key_ranges import after
 
 COUNT_SECONDS = 3
@@ -36,6 +38,10 @@ def _page_context(title: str, command: str) -> dict[str, Any]:
         **page_context("overview", title),
         "command": command,
     }
+
+
+def _members(request: ConsoleRequest) -> list[Member]:
+    return forms.members_of(forms.health_of(request))
 
 
 def _kvctl(request: ConsoleRequest, name: str, *operands: str, **flags: Any) -> str:
@@ -51,17 +57,19 @@ def clients(request: ConsoleRequest) -> HttpResponse:
     operands = [address] if address else []
     command = _kvctl(request, "clients list", *operands)
     page = _page_context(address or "Clients", command) | {"address": address}
-    try:
-        connected = connected_clients(request.cluster, address)
-    except ClusterError as error:
-        if error.code != "NOT_FOUND":
-            return cluster_error(request, error, "Listing the clients", **page)
-        connected = []
+    members = _members(request)
+    with attempt("Listing the clients", **page):
+        result = connected_clients(request.cluster, members, address)
+    connected = result.items if result else None
+    # One client is connected to one member, so nothing is missing once that client is found.
+    is_found = address and connected
+    missing = missing_members(members, result.unanswered) if result and not is_found else []
     watches = [
         (f"{watch.stream_id}/{watch.watch_id}", _range_words(watch.key, watch.range_end))
         for watch in (connected[0].watches if address and connected else ())
     ]
-    context = {"connected": connected, "watches": watches}
+    listed = [member.label for member in members if member.status and member.label not in missing]
+    context = {"connected": connected, "watches": watches, "missing": missing, "listed": listed}
     return render(request, "members/clients.html", page | context)
 
 
@@ -82,10 +90,15 @@ def busiest_keys(request: ConsoleRequest) -> HttpResponse:
     page = _page_context("Busiest keys", command) | {"seconds": COUNT_SECONDS}
     if "count" not in request.GET:
         return render(request, "members/busiest_keys.html", page)
+    members = _members(request)
     with attempt("Counting requests by key", **page):
-        busiest = busy_keys(request.cluster, COUNT_SECONDS)
-    rows = None if busiest is None else [_key_row(busy) for busy in busiest]
-    return render(request, "members/busiest_keys.html", page | {"is_counted": True, "rows": rows})
+        result = busy_keys(request.cluster, members, COUNT_SECONDS)
+    context = {
+        "is_counted": True,
+        "rows": [_key_row(busy) for busy in result.items] if result else None,
+        "missing": missing_members(members, result.unanswered) if result else [],
+    }
+    return render(request, "members/busiest_keys.html", page | context)
 
 
 def _key_row(busy: BusyKey) -> dict[str, Any]:
@@ -121,9 +134,9 @@ def end_client(request: WriteRequest) -> HttpResponse:
         recorded(request, action, " ".join(operands), command=command),
     ):
         if watch:
-            cancel_watch(request.cluster, address, int(stream_id), int(watch_id))
+            cancel_watch(request.cluster, _members(request), address, int(stream_id), int(watch_id))
         else:
-            disconnect(request.cluster, address)
+            disconnect(request.cluster, _members(request), address)
     done = "Cancelled the watch." if watch else f"Disconnected {address}."
     messages.success(request, done)
     return redirect(query_url(clients_url, address=address) if watch else clients_url)

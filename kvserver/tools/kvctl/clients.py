@@ -33,11 +33,12 @@ clients = CtlGroup("clients", help="List and disconnect clients, and cancel thei
 def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("clients list takes at most one address")
+    address = arguments[0] if arguments else ""
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
         connected = clients_service.list_clients(
-            connection.client, connection.timeout_seconds, *arguments
-        )
+            connection.client, connection.timeout_seconds, address
+        ).items
     lines = columns(COLUMNS, [client_cells(client) for client in connected])
     for client in connected:
         lines += [
@@ -74,10 +75,9 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if not (stream_id.isdecimal() and watch_id.isdecimal()):
         bad_arguments(f"invalid watch {watch!r}; expected two numbers, such as 3/0")
     connection = connect_to_all_members(settings)
-    numbers = int(stream_id), int(watch_id)
     with requiring_clients_service():
         clients_service.cancel_watch(
-            connection.client, connection.timeout_seconds, address, *numbers
+            connection.client, connection.timeout_seconds, address, int(stream_id), int(watch_id)
         )
     connection.output.show([f"Cancelled the watch {watch}"], data={"cancelled": watch})
 

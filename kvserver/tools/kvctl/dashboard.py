@@ -85,7 +85,7 @@ def measure_busy_keys(connection: Connection, seconds: int) -> Sequence[clients_
     began = monotonic()
     keys: Sequence[clients_pb2.BusyKey] = ()
     with suppress(CallFailed):
-        keys = busy_keys(connection.client, seconds, connection.timeout_seconds)
+        keys = busy_keys(connection.client, seconds, connection.timeout_seconds).items
     threading.Event().wait(max(0.0, began + seconds - monotonic()))
     return keys
 
@@ -162,7 +162,7 @@ def take_sample(connection: Connection, observer: Observer) -> Sample:
             with suppress(OSError):
                 result.metrics[member.label] = read_member_metrics(config, member, seconds, *names)
     with suppress(CallFailed):  # the server isn't Keydeck, or the user lacks permission
-        connected = list_clients(connection.client, connection.timeout_seconds)
+        connected = list_clients(connection.client, connection.timeout_seconds).items
         result.clients = {client.address: client for client in connected}
     return result
 

@@ -69,7 +69,7 @@ def test_client_with_too_many_watches_says_how_many_are_omitted(as_admin, server
         responses = grpc_stubs.WatchStub(channel).Watch(iter([request] * count))
         assert all(next(responses).created for _ in range(count))
         with server.client() as client:
-            connected = list_clients(client, CALL_SECONDS_MAX)
+            connected = list_clients(client, CALL_SECONDS_MAX).items
         [address] = (one.address for one in connected if one.watch_count == count)
         assert omitted(as_admin.get(reverse("clients", args=["one"]), {"address": address})) == [3]
         result = call(f"--endpoints={server.client_url}", "clients", "list", address)

@@ -15,6 +15,7 @@ from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.models import LOCAL, AuditRow, Cluster
+from kvserver.admin.clients_service import list_clients
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port, free_ports
 from tests.console.support.accounts import browser_of, make_account
@@ -204,6 +205,30 @@ def test_removal_of_the_only_endpoint_is_refused_until_all_members_are_used(
     cluster.endpoints = text_of(as_admin.get(button["href"]), "[name=endpoints]")
     cluster.save()
     wait_until(lambda: not unmet(as_operator.get(removal)), SECONDS_MAX, "the check is met")
+
+
+def test_clients_pages_ask_every_member_and_name_those_that_do_not_answer(
+    as_operator, cluster, kind: str, tmp_path: Path, monkeypatch
+) -> None:
+    if kind != KEYDECK:
+        assert states(as_operator.get(page("clients"))) == ["unsupported"]
+        return
+    monkeypatch.setattr("console.pages.members.views_clients.COUNT_SECONDS", 1)
+    with running_cluster(kind, tmp_path, size=3) as servers, servers[1].client() as client:
+        cluster.endpoints = servers[0].client_url
+        cluster.save()
+        client.put("key", b"x" * 100_000)
+        address = list_clients(client, SECONDS_MAX).items[0].address  # the busiest client
+        wait_until(
+            lambda: address in as_operator.get(page("clients")).text, SECONDS_MAX, "the client"
+        )
+        assert as_operator.post(page("end_client", address=address)).status_code == 302
+
+        servers[2].kill()  # the cached poll may still show the member as running
+        for url in (page("clients"), page("busiest_keys", count="")):
+            missing = text_of(as_operator.get(url), "[data-incomplete]")
+            assert [server.name in missing for server in servers] == [False, False, True]
+        clients.close()
 
 
 def test_connection_test_offers_the_other_members(as_admin, three) -> None:
