@@ -12,13 +12,17 @@ from __future__ import annotations
 import logging
 import re
 import socket
+from collections.abc import Sequence
 from concurrent.futures import Future
+from datetime import datetime
 from ipaddress import ip_address, ip_network
 from threading import Thread
 from typing import Any
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import requests
+
+from console.domain.email_errors import email_error
 
 TIMEOUT_SECONDS = 15.0
 ADDRESS_CHARS_MAX = 2000
@@ -37,6 +41,8 @@ TIMED_OUT = "No response in time"
 # Silence these libraries, because their log messages can contain secret addresses.
 logging.getLogger("apprise").propagate = False
 logging.getLogger("urllib3").setLevel(logging.ERROR)
+# apprise logs why an email failed only at this level. `_notify` reads that from the call's result.
+logging.getLogger("apprise").setLevel(logging.DEBUG)
 
 
 class SendError(Exception):
@@ -161,12 +167,23 @@ def _notify(service: Any, payload: dict[str, Any]) -> None:
         }
         address = f"{service.url()}&{urlencode(options, quote_via=quote)}"
         service = Apprise.instantiate(address, asset=service.asset)
-    body = f"{payload['description']}\n{payload['url']}"
-    with Apprise(service).notify(body, title, kind) as result:
+    is_email = service.service_name == "E-Mail"
+    level = logging.DEBUG if is_email else logging.WARNING
+    with Apprise(service).notify(_body(payload), title, kind, log_level=level) as result:
         if not result:
-            status = re.search(
-                r"error=(?P<code>\d{3})\b", " ".join(log.message for log in result.logs())
-            )
-            if status:
-                raise SendError(f"HTTP {status['code']}")
-            raise SendError("The service is unreachable or rejected the message")
+            lines = [log.message for log in result.logs()]
+            raise SendError(email_error(lines) if is_email else _service_error(lines))
+
+
+def _body(payload: dict[str, Any]) -> str:
+    lines = [payload["description"]]
+    if payload["state"] != "test":
+        began = datetime.fromisoformat(payload["started_at"])
+        lines.append(f"The problem began on {began:%Y-%m-%d at %H:%M:%S} UTC.")
+    return "\n".join([*lines, payload["url"]])
+
+
+def _service_error(lines: Sequence[str]) -> str:
+    if status := re.search(r"error=(?P<code>\d{3})\b", " ".join(lines)):
+        return f"HTTP {status['code']}"
+    return "The service is unreachable or rejected the message"

@@ -16,6 +16,9 @@ from console.web.forms import Form, NumberField
 M = TypeVar("M", bound=Model)
 
 DURATIONS = {1: "1 hour", 4: "4 hours", 24: "1 day", 7 * 24: "1 week", 30 * 24: "30 days"}
+EMAIL_EXAMPLE = (
+    "mailtos://USER:PASSWORD@smtp.example.com:587?from=keydeck@example.com&to=oncall@example.com"
+)
 
 
 class RecipientForm(Form):
@@ -24,8 +27,8 @@ class RecipientForm(Form):
     )
     level = forms.TypedChoiceField(choices=NotificationTarget.LevelMin.choices, coerce=int)
     address = forms.CharField(
-        help_text="A webhook URL, or an Apprise URL such as slack://, mailto:// or pagerduty://. "
-        "It is stored encrypted and never shown again.",
+        help_text="A webhook URL, or an Apprise URL such as slack:// or pagerduty://. For email, "
+        f"enter a URL like {EMAIL_EXAMPLE}. The URL is stored encrypted and never shown again.",
         widget=forms.TextInput(
             attrs={
                 "placeholder": "https://example.com/alerts",

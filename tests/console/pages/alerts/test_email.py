@@ -1,0 +1,97 @@
+"""Alerts by email, sent to a real SMTP server."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+import pytest
+
+from console.monitoring.senders import SendError, describe, send
+from console.pages.alerts.forms import EMAIL_EXAMPLE
+from kvserver.testing.ports import free_port
+from tests.console.support.mail_server import running_mail_server
+from tests.support.access.certificates import Authority
+from tests.support.programs.etcd_binaries import REPOSITORY
+
+PAYLOAD = {
+    "state": "firing",
+    "severity": "critical",
+    "cluster": "prod",
+    "title": "No quorum",
+    "description": "There is no leader.",
+    "url": "https://ops.example.com/c/prod",
+    "started_at": "2026-03-02T18:20:05Z",
+}
+SERVER_TEXT = "internal-detail error=418"
+
+
+@pytest.fixture
+def tls(tmp_path: Path, monkeypatch) -> ssl.SSLContext:
+    """The TLS settings of a server whose certificate this process trusts."""
+    authority = Authority()
+    ca, _ = authority.identity.write(tmp_path, "ca")
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.issue("mail", "127.0.0.1").write(tmp_path, "mail"))
+    return context
+
+
+def address(port: int) -> str:
+    return EMAIL_EXAMPLE.replace("smtp.example.com:587", f"127.0.0.1:{port}")
+
+
+def error_of(url: str) -> str:
+    with pytest.raises(SendError) as raised:
+        send(url, PAYLOAD)
+    assert "internal-detail" not in str(raised.value) and "418" not in str(raised.value)
+    return str(raised.value)
+
+
+def test_example_of_the_form_and_the_guide_delivers_a_message(tls) -> None:
+    assert EMAIL_EXAMPLE in (REPOSITORY / "docs/guides/monitoring.md").read_text()
+    assert describe(EMAIL_EXAMPLE) == "E-Mail"
+    with running_mail_server(tls) as server:
+        send(address(server.port), PAYLOAD)
+    [message] = server.received
+    assert message["To"] == "oncall@example.com" and "keydeck@example.com" in message["From"]
+
+
+@pytest.mark.parametrize(("state", "has_start"), [("firing", 1), ("resolved", 1), ("test", 0)])
+def test_message_says_when_the_problem_began(tls, state: str, has_start: int) -> None:
+    with running_mail_server(tls) as server:
+        send(address(server.port), PAYLOAD | {"state": state})
+    text = server.received[0].get_body(["plain"]).get_content()
+    assert text.count("began on 2026-03-02 at 18:20:05 UTC") == has_start
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "kind"),
+    [
+        ("CONNECT", 554, "refused the connection"),
+        ("AUTH", 535, "user name or password"),
+        ("MAIL", 550, "sender"),
+        ("RCPT", 554, "recipient"),
+        ("MESSAGE", 552, "didn't accept the message"),
+    ],
+)
+def test_rejection_is_reported_with_its_kind_and_code(tls, command, code, kind) -> None:
+    with running_mail_server(tls, **{command: f"{code} {SERVER_TEXT}"}) as server:
+        error = error_of(address(server.port))
+    assert kind in error and f"SMTP {code}" in error
+
+
+def test_closed_port_is_reported() -> None:
+    assert "connection to the mail server failed" in error_of(address(free_port()))
+
+
+def test_server_without_tls_is_reported() -> None:
+    with running_mail_server() as server:
+        assert "doesn't offer STARTTLS" in error_of(address(server.port))
+        assert "TLS handshake" in error_of(f"{address(server.port)}&mode=ssl")
+
+
+def test_untrusted_certificate_is_reported(tls, monkeypatch) -> None:
+    monkeypatch.delenv("SSL_CERT_FILE")
+    with running_mail_server(tls) as server:
+        assert "certificate" in error_of(address(server.port))
