@@ -11,11 +11,15 @@ from __future__ import annotations
 import logging
 import secrets
 from datetime import datetime, timedelta
+from ipaddress import ip_address
 from threading import Thread
 from typing import Any
+from urllib.parse import urlsplit
 
+from django.conf import settings
 from django.db import connections
 from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.http.request import split_domain_port, validate_host
 from django.urls import reverse
 from django.utils.timezone import now
 
@@ -161,10 +165,29 @@ def _payload(alert: Alert, recipient: NotificationTarget, event: str) -> dict[st
         "kind": alert.kind,
         "title": alert.title,
         "description": ended if event == Event.RESOLVED else alert.text,
-        "url": recipient.base_url + alert.path,
+        "url": _base_url(recipient) + alert.path,
         "started_at": _timestamp(alert.started_at),
         "resolved_at": _timestamp(alert.resolved_at),
     }
+
+
+def _base_url(recipient: NotificationTarget) -> str:
+    """Return the console's scheme and host for links. The stored address stops working when its
+    host is no longer allowed, for example after the console has moved behind a proxy."""
+    stored_host, _ = split_domain_port(urlsplit(recipient.base_url).netloc)
+    public_hosts = list(filter(_is_public, settings.ALLOWED_HOSTS))
+    if validate_host(stored_host, settings.ALLOWED_HOSTS) or not public_hosts:
+        return recipient.base_url
+    return f"{'https' if settings.HTTPS else 'http'}://{public_hosts[0]}"
+
+
+def _is_public(host: str) -> bool:
+    """Whether an entry of ALLOWED_HOSTS is neither a wildcard nor a loopback address."""
+    try:
+        address = ip_address(host.strip("[]"))
+    except ValueError:
+        return not (host.startswith(("*", ".")) or f".{host.lower()}".endswith(".localhost"))
+    return not (address.is_loopback or address.is_unspecified)
 
 
 def _timestamp(at: datetime | None) -> str | None:

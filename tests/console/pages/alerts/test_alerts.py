@@ -75,8 +75,9 @@ def as_root(db: None) -> Browser:
 
 
 @pytest.fixture
-def recipient(db: None) -> Iterator[Callable[..., Webhook]]:
+def recipient(db: None, settings) -> Iterator[Callable[..., Webhook]]:
     """A function that adds a recipient that responds with the given statuses."""
+    settings.ALLOWED_HOSTS = [*settings.ALLOWED_HOSTS, "console.example.com"]
     with ExitStack() as stack:
 
         def add(*statuses: int, level: int = 1, address: str = "") -> Webhook:
@@ -155,6 +156,27 @@ def test_payload_has_the_documented_fields(observe, recipient) -> None:
     observe(FULL)
     example = re.search(r"```json(.*?)```", (REPOSITORY / "docs/alerts.md").read_text(), re.DOTALL)
     assert example and json.loads(example[1]).keys() == hook.received[0].keys()
+
+
+@pytest.mark.parametrize(
+    ("allowed", "is_https", "expected"),
+    [
+        (["ops.example.com", "console.example.com"], False, "https://console.example.com"),
+        (["ops.example.com", ".example.com"], False, "https://console.example.com"),
+        (["ops.example.com", "*"], False, "https://console.example.com"),
+        (["localhost", "127.0.0.2", "[::1]", ".test", "ops.test"], True, "https://ops.test"),
+        (["[2001:db8::1]", "ops.test"], False, "http://[2001:db8::1]"),
+        (["localhost"], False, "https://console.example.com"),
+    ],
+)
+def test_link_keeps_the_stored_address_only_while_its_host_is_allowed(
+    observe, recipient, settings, allowed: list[str], is_https: bool, expected: str
+) -> None:
+    hook = recipient()
+    settings.ALLOWED_HOSTS = allowed
+    settings.HTTPS = is_https
+    observe(DOWN)
+    assert hook.received[0]["url"].startswith(f"{expected}/c/prod")
 
 
 def test_recipient_of_critical_alerts_gets_nothing_about_a_warning(observe, recipient) -> None:
