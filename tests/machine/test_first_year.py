@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 import sqlite3
 import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
 
@@ -22,6 +24,7 @@ from kvserver.machine.certificates import LIFETIME_SECONDS
 from kvserver.machine.state import parse_invitation
 from kvserver.tls.authority import KeyPair, issue
 from tests.console.support.nginx import guide_block
+from tests.console.support.pages import select, states, texts
 from tests.machine import writer
 from tests.machine.containers import Container, Site
 from tests.machine.production_guide import (
@@ -54,11 +57,27 @@ def problems(machine: Container) -> list[str]:
     return [f["id"] for f in findings if f["severity"] != "ok" and "slow" not in f["id"]]
 
 
-def fired_alerts(machine: Container) -> list[str]:
+def console_column(machine: Container, query: str) -> list[str]:
+    """Return the result of a query for one column of the console's database."""
     path = machine.root / "var/lib/keydeck/console/console/console.sqlite3"
     with closing(sqlite3.connect(path)) as database:
-        rows = database.execute("SELECT kind FROM console_alert WHERE fired_at IS NOT NULL")
-        return [kind for (kind,) in rows]
+        return [value for (value,) in database.execute(query)]
+
+
+def fired_alerts(machine: Container) -> list[str]:
+    return console_column(machine, "SELECT kind FROM console_alert WHERE fired_at IS NOT NULL")
+
+
+def browse(machine: Container, path: str, **form: str) -> str:
+    """Return a page of the machine's console. With `form`, first submit the page's form."""
+    curl = ["curl", "-sSL", "--fail-with-body", "-b", "cookies", "-c", "cookies"]
+    curl.append(f"http://127.0.0.1:8000{path}")
+    done = machine.attempt(shlex.join(curl))
+    if form:
+        form["csrfmiddlewaretoken"] = select(done.stdout, "[name=csrfmiddlewaretoken]")[0]["value"]
+        done = machine.attempt(shlex.join([*curl, "--data", urlencode(form)]))
+    assert done.returncode == 0, done.stdout
+    return done.stdout
 
 
 def test_cluster_survives_its_first_year(tmp_path: Path) -> None:
@@ -68,6 +87,7 @@ def test_cluster_survives_its_first_year(tmp_path: Path) -> None:
         year.set_up()
         year.add_application()
         year.add_alias()
+        year.use_console()
         year.publish_console()
         year.reboot()
         year.renew_certificates()
@@ -91,6 +111,7 @@ class Year:
         self.reader = Reader()
         self.type = self.reader.type
         self.invitation = ""
+        self.password = ""
         self.lost: set[str] = set()
         """The acknowledged keys that a restore has given up."""
 
@@ -146,9 +167,9 @@ class Year:
         m1, m2, _ = map(self.site.new_machine, (1, 2, 3))
         refused(m1, "keydeck init 10.0.0.2", "this machine has 10.0.0.1")
         output = self.reader.type_block(m1, "keydeck init")
-        [password] = re.findall(r"password for admin: (\S+)", output)
+        [self.password] = re.findall(r"password for admin: (\S+)", output)
         journal = m1.attempt("journalctl").stdout
-        assert password not in journal and "with the password" not in journal
+        assert self.password not in journal and "with the password" not in journal
         assert not problems(m1)
         self.reader.untyped.remove("kvctl doctor")
         self.type(m1, "keydeck invite > invitation.json")
@@ -178,6 +199,28 @@ class Year:
         for name in ("m3.example.com", "etcd.example.com"):
             curl = f"curl -fsS {files} --resolve {name}:2379:10.0.0.3 https://{name}:2379/health"
             wait(lambda curl=curl: self.m[9].succeeds(curl), f"m3 has the name {name}")
+
+    def use_console(self) -> None:
+        """Turn authentication off and on again, and open the pages that change the members."""
+        m1 = self.m[1]
+        browse(m1, "/login", username="admin", password=self.password)
+        browse(m1, "/password", new="correct-horse-9x", again="correct-horse-9x")
+        users = m1.run("kvctl user list")
+        m1.run("kvctl auth disable")
+        wait(lambda: "auth-disabled" in fired_alerts(m1), "the console's alert")
+        assert "Authentication is off" in browse(m1, "/c/local")
+        enabled = browse(m1, "/c/local/auth/enable", reason="a mistake", confirm="Keydeck")
+        assert "auth-on" in states(enabled)
+        assert m1.run("kvctl user list") == users
+
+        commands = texts(browse(m1, "/c/local/members/replace"), "main pre")
+        assert [command.partition("--replace ")[2] for command in commands] == ["m1", "m2", "m3"]
+        for line in m1.run("kvctl member list").splitlines():
+            member_id, _, name, *_ = line.split(", ")
+            for change in ("remove", "replace"):
+                page = browse(m1, f"/c/local/members/{change}?member={member_id}")
+                assert ("loses-console" in states(page)) == (name == "m1")
+        self.check(m1)
 
     def publish_console(self) -> None:
         m1 = self.m[1]
@@ -321,11 +364,14 @@ class Year:
         command = "keydeck restore --local --lost 10.0.0.3,10.0.0.4"
         wait(lambda: m2.succeeds(f"{command} --dry-run"), "the quorum is gone")
         self.restore(m2, command, kept)
+        console_process = m2.run("systemctl show -P MainPID keydeck-console")
         self.join(m2, 3, 5)
         self.check(m2)
-        follows = "grep -q 10.0.0.5 /proc/$(systemctl show -P MainPID {})/environ"
-        for unit in ("keydeck-console", "keydeck-backup"):
-            wait(lambda unit=unit: m2.succeeds(follows.format(unit)), f"{unit} knows m5")
+        follows = "grep -q 10.0.0.5 /proc/$(systemctl show -P MainPID keydeck-backup)/environ"
+        wait(lambda: m2.succeeds(follows), "the backup knows m5")
+        endpoints = "SELECT endpoints FROM console_cluster"
+        wait(lambda: "10.0.0.5" in console_column(m2, endpoints)[0], "the console knows m5")
+        assert m2.run("systemctl show -P MainPID keydeck-console") == console_process
         self.check(m2)
 
     def restore_twice(self) -> None:
