@@ -2,9 +2,16 @@
 
 This matters if each person signs in to the cluster with their own etcd user. Backups, size reports
 and jobs then contain keys that were read with one person's permissions. Other people may see these
-results only if their own etcd user has the root role."""
+results only if their own etcd user has the root role.
+
+That role can't be checked without a quorum, and means nothing while authentication is disabled, as
+after a restore or on a member that has lost its data. The results still contain the earlier keys,
+so only console admins may then see them. They could get access anyway, by turning off personal
+sign-in."""
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 from django.db.models import QuerySet
 
@@ -18,12 +25,11 @@ def sees_all_results(cluster: Cluster, account: Account | None) -> bool:
     those that other people have created."""
     if not cluster.asks_sign_in:
         return True
-    try:
-        return recent_access(Reader(cluster)).has_full_access
-    except Unreachable:
-        # The etcd roles can't be checked, but backups are needed most when the cluster is down. So
-        # allow console admins, who could get access anyway by turning off personal sign-in.
-        return bool(account and account.is_admin)
+    with suppress(Unreachable):
+        access = recent_access(Reader(cluster))
+        if access.is_enabled:
+            return access.has_full_access
+    return bool(account and account.is_admin)
 
 
 def visible_jobs(cluster: Cluster, account: Account | None) -> QuerySet[Job]:

@@ -12,7 +12,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import ClusterError, Reader, Unreachable, auth
+from console.cluster_api import ClusterError, Reader, Unreachable, auth, own_access
 from console.cluster_api.continuous_backup import directory_of
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.paging import EVERYTHING
@@ -39,7 +39,8 @@ from tests.console.support.pages import errors, hidden, select, states, text_of,
 from tests.console.support.previews import apply
 from tests.console.support.routes import ROUTES
 from tests.console.support.store import Store
-from tests.console.support.users import as_user, get, put, url
+from tests.console.support.users import as_user, get, put, try_to_disable_auth, url
+from tests.support.members.servers import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -361,9 +362,26 @@ def test_without_a_quorum_only_admins_see_backups_and_others_learn_why(
 
     monkeypatch.setattr(visibility, "recent_access", down)
     refused = bea.get(url("snapshots"))
-    assert refused.status_code == 403 and "Without a quorum" in refused.text
+    assert refused.status_code == 403 and "has no quorum" in refused.text
     Account.objects.update(is_admin=True)
     assert bea.get(url("snapshots")).status_code == 200
+
+
+def test_without_authentication_only_admins_see_backups_and_foreign_jobs(
+    bea: Browser, cluster: Cluster, member, monkeypatch
+) -> None:
+    monkeypatch.setattr(own_access, "CACHE_SECONDS", -1)
+    operator = signed_in(cluster, "root", "root's")
+    job = create_for(cluster, make_account("other"), Job.Kind.SIZES, [])
+    directory_of(cluster).mkdir(parents=True)
+    pages = (url("snapshots"), url("sizes"), reverse("job", args=["one", job.pk]))
+    wait_until(lambda: try_to_disable_auth(member), 60.0, "authentication is disabled")
+    for person in (bea, operator):
+        assert [person.get(page).status_code for page in pages] == [403, 403, 404]
+        assert 'value="continuous"' not in person.get(url("copy_keys")).text
+    assert "authentication is disabled" in text_of(bea.get(url("snapshots")), "main")
+    Account.objects.update(is_admin=True)
+    assert [bea.get(page).status_code for page in pages] == [200, 200, 200]
 
 
 def test_every_backup_page_requires_access_to_all_keys() -> None:
