@@ -23,6 +23,7 @@ and one `Form`, which the view binds with `Form.previewed(request)` for both GET
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Any, Self
 
 from django import forms
@@ -36,6 +37,10 @@ from console.web.key_urls import InvalidInput, bytes_of, lease_id, number_of
 from console.web.revision_field import look_up
 
 TTL_SECONDS_MAX = 9_000_000_000  # the longest lease that etcd grants (spec/lease.md G3)
+OUTDATED = (
+    "Nothing was saved, because these settings were changed after you opened the form. "
+    "The form now shows the current settings. Make your change again."
+)
 
 
 class Form(forms.Form):
@@ -94,6 +99,41 @@ class Form(forms.Form):
                 if item is not None and item is not False:
                     pairs.append((name, str(item)))
         return pairs
+
+
+class SettingsForm(Form):
+    """A form that saves several settings at once, and so could undo another person's change.
+
+    If the stored settings have changed since the form was opened, the posted values are discarded,
+    and the form shows the current settings with an error. Its template must include
+    `_settings_check.html`, and the view must pass the stored settings for a POST too."""
+
+    shown = forms.CharField(widget=forms.HiddenInput, required=False)
+    """A digest of the settings that were stored when the form was opened."""
+
+    def stored_settings(self) -> dict[str, Any]:
+        """Return the stored values that saving the form would overwrite."""
+        return {name: value for name, value in self.initial.items() if name in self.fields}
+
+    def is_outdated(self) -> bool:
+        return self.is_bound and self["shown"].data not in (None, self._digest())
+
+    def get_initial_for_field(self, field: forms.Field, field_name: str) -> Any:
+        if field_name == "shown":
+            return self._digest()
+        return super().get_initial_for_field(field, field_name)
+
+    def full_clean(self) -> None:
+        if not self.is_outdated():
+            super().full_clean()
+            return
+        self.is_bound = False  # an unbound form shows its initial values
+        super().full_clean()
+        self.cleaned_data = {}
+        self.add_error(None, OUTDATED)
+
+    def _digest(self) -> str:
+        return sha256(repr(sorted(self.stored_settings().items())).encode()).hexdigest()
 
 
 class CodeInput(forms.TextInput):

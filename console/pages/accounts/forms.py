@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Any
-from urllib.parse import urlencode
 
 from django import forms
 from django.conf import settings
@@ -15,7 +14,7 @@ from django.utils import timezone
 from console.domain.roles import Role
 from console.models import Account, Cluster, ClusterGrant, LinkRequest
 from console.web import sign_in_attempts
-from console.web.forms import CodeInput, Form, PasswordField
+from console.web.forms import CodeInput, Form, PasswordField, SettingsForm
 from console.web.layout import THEMES
 
 
@@ -119,7 +118,7 @@ class LinkForm(Form):
         LinkRequest.objects.filter(identity=account.identity).delete()
 
 
-class AccountForm(NameForm):
+class AccountForm(NameForm, SettingsForm):
     """A new or existing account, with a field `role-<pk>` for each cluster."""
 
     is_active = forms.BooleanField(label="Allow sign-in", required=False)
@@ -127,9 +126,6 @@ class AccountForm(NameForm):
         label="Console admin: full access to all clusters, connections, accounts and the audit log",
         required=False,
     )
-    shown = forms.CharField(widget=forms.HiddenInput, required=False)
-    """The account's flags and roles at the time the form was opened. If the stored values differ
-    when the form is posted, the account was changed in the meantime, and the form is rejected."""
 
     def __init__(self, *args: Any, account: Account, **options: Any) -> None:
         super().__init__(*args, account=account, **options)
@@ -138,7 +134,6 @@ class AccountForm(NameForm):
         if account.pk:
             for grant in account.grants.all():
                 self.initial[f"role-{grant.cluster_id}"] = grant.role
-        self.initial["shown"] = urlencode(sorted(self.initial.items()))
         choices = [("", "no role"), *((role.value, role.label) for role in Role)]
         self.grants = []
         for cluster in Cluster.objects.all():
@@ -150,8 +145,6 @@ class AccountForm(NameForm):
         data = self.cleaned_data
         if self.account == self.request.user and not (data["is_admin"] and data["is_active"]):
             self.add_error("is_admin", "You can't remove your own admin access. Ask another admin.")
-        elif data.get("shown") and "shown" in self.changed_data:
-            self.add_error("is_admin", "This account has changed. Open it again from Accounts.")
 
     def save(self) -> None:
         account = self.account

@@ -6,7 +6,7 @@ from typing import Any
 
 from django import forms
 
-from console.web.forms import Form
+from console.web.forms import Form, SettingsForm
 
 UNITS = {"minutes": 1, "hours": 60, "days": 24 * 60}
 EVERY_MINUTES_MAX = 366 * 24 * 60
@@ -14,7 +14,7 @@ COUNT_MAX = 10_000
 NEEDS_USER = "Automatic backups need a stored etcd user. Add one to this connection."
 
 
-class ScheduleForm(Form):
+class ScheduleForm(SettingsForm):
     is_on = forms.BooleanField(required=False, label="Take snapshots automatically")
     every = forms.IntegerField(min_value=1)
     unit = forms.ChoiceField(choices=[(unit, unit) for unit in UNITS])
@@ -37,7 +37,7 @@ class ScheduleForm(Form):
             self.add_error("is_on", NEEDS_USER)
 
 
-class ContinuousForm(Form):
+class ContinuousForm(SettingsForm):
     is_continuous = forms.BooleanField(required=False, label="Back up continuously")
     days = forms.IntegerField(min_value=1, max_value=COUNT_MAX, label="Days to keep")
 

@@ -47,7 +47,6 @@ def _render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse
     """Render the page. To show a form's errors, pass the form by name: `schedule_form=form`."""
     continuous = backup_state(request.cluster)
     schedule = _schedule(request)
-    initial = _initial_form_values(schedule, continuous.setting)
     health = sampler.poll(request.cluster).health
     attempts = request.cluster.snapshots.exclude(state=Snapshot.State.VERIFIED)
     rows = request.cluster.snapshots.filter(
@@ -66,8 +65,8 @@ def _render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse
         "running": running,
         "schedule": schedule,
         "continuous": continuous,
-        "schedule_form": ScheduleForm(request, initial=initial),
-        "continuous_form": ContinuousForm(request, initial=initial),
+        "schedule_form": ScheduleForm(request, initial=_schedule_values(schedule)),
+        "continuous_form": ContinuousForm(request, initial=_continuous_values(continuous.setting)),
         "found": _other_files(request, {row.file.rpartition("/")[2] for row in rows}),
         "directory": settings.SNAPSHOT_DIR / request.cluster.snapshot_directory,
         "free_bytes": archive.free_bytes(),
@@ -122,9 +121,7 @@ def _schedule(request: ConsoleRequest) -> SnapshotSchedule:
     return schedule or SnapshotSchedule(cluster=request.cluster)
 
 
-def _initial_form_values(
-    schedule: SnapshotSchedule, continuous: ContinuousBackup
-) -> dict[str, Any]:
+def _schedule_values(schedule: SnapshotSchedule) -> dict[str, Any]:
     every = schedule.every_minutes
     unit = next(u for u in ("days", "hours", "minutes") if every % UNITS[u] == 0)
     return {
@@ -133,22 +130,24 @@ def _initial_form_values(
         "unit": unit,
         "keep_count": schedule.keep_count,
         "keep_days": schedule.keep_days,
-        "is_continuous": continuous.is_on,
-        "days": continuous.keep_days,
     }
+
+
+def _continuous_values(setting: ContinuousBackup) -> dict[str, Any]:
+    return {"is_continuous": setting.is_on, "days": setting.keep_days}
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     """Save the snapshot schedule. This changes only the console's settings."""
-    form = ScheduleForm.posted(request)
+    schedule = _schedule(request)
+    form = ScheduleForm.posted(request, initial=_schedule_values(schedule))
     if not form.is_valid():
         return _render_page(request, schedule_form=form)
     fields = form.cleaned_data
     every = fields["every_minutes"]
     count = fields["keep_count"]
     days = fields["keep_days"] or 0
-    schedule = _schedule(request)
     schedule.is_on = fields["is_on"]
     schedule.every_minutes = every
     schedule.keep_count = count
@@ -176,7 +175,8 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def continuous_backup(request: ConsoleRequest) -> HttpResponse:
     """Save the settings of the continuous backup; jobs/backups/continuous.py applies them."""
-    form = ContinuousForm.posted(request)
+    setting = ContinuousBackup.of(request.cluster)
+    form = ContinuousForm.posted(request, initial=_continuous_values(setting))
     if not form.is_valid():
         return _render_page(request, continuous_form=form)
     is_on = form.cleaned_data["is_continuous"]

@@ -12,14 +12,14 @@ from console.cluster_api import check_endpoint
 from console.domain.byte_text import show
 from console.encryption import encrypt
 from console.models import LOCAL, Cluster
-from console.web.forms import CodeInput, Form, PasswordField
+from console.web.forms import CodeInput, Form, PasswordField, SettingsForm
 
 COLOURS = ("teal", "blue", "violet", "pink", "red", "orange", "green", "grey")
 ENVIRONMENT_COLOURS = {"development": "teal", "staging": "orange", "production": "red"}
 RESERVED_SLUGS = {"new", "live", LOCAL}
 
 
-class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
+class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
     """The settings of a cluster connection.
 
     Stored secrets are never rendered, and an empty secret field keeps the stored value.
@@ -73,6 +73,14 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         super().__init__(*args, **kwargs)
         # Validation overwrites `instance` with the entered values, so keep a copy.
         self._stored = copy(self.instance)
+
+    def stored_settings(self) -> dict[str, Any]:
+        names = [*self.Meta.fields, "etcd_password_encrypted", "tls_key_encrypted"]
+        return {name: getattr(self._stored, name) for name in names}
+
+    def is_outdated(self) -> bool:
+        """Testing the connection saves nothing, so it also works in an outdated form."""
+        return not self["test"].data and super().is_outdated()
 
     def clean_endpoints(self) -> str:
         """Return one URL per line. Raises `ValidationError` if an endpoint is invalid, or if
