@@ -3,12 +3,17 @@
 etcd returns the details of only one user or role per call, so a large directory is read over
 several page requests. Such a reading lists the names once, and then fetches up to CALLS_MAX of them
 per request. It finishes even if users or roles change meanwhile. Later visits reuse it until the
-auth revision changes, which happens whenever a user or role changes (spec/auth.md §2)."""
+auth revision changes, which happens whenever a user or role changes (spec/auth.md §2).
+
+A restored cluster uses the same auth revisions again, for other users and roles. So only the newest
+reading of a connection is reused, and only for REUSE_SECONDS."""
 
 from __future__ import annotations
 
 import secrets
 import threading
+from itertools import count
+from time import monotonic
 
 from django.utils import timezone
 
@@ -21,6 +26,11 @@ CALLS_MAX = 200
 
 READINGS_MAX = 32
 """The maximum number of readings that are cached, for all connections together."""
+
+REUSE_SECONDS = 60.0
+"""How long new visits reuse a reading after it has finished, or has fetched its latest part."""
+
+_numbers = count()
 
 
 class Reading:
@@ -35,7 +45,9 @@ class Reading:
         self.id = secrets.token_hex(8)
         self.connection = _connection_of(reader)
         self.revision = revision
+        self.number = next(_numbers)
         self.began_at = timezone.now()
+        self._advanced_at = monotonic()
         self.directory: Directory | None = None
         self.is_consistent = False
         self._lock = threading.Lock()
@@ -58,6 +70,10 @@ class Reading:
         auth revision, that is never known."""
         return revision is not None and revision == self.revision
 
+    @property
+    def is_recent(self) -> bool:
+        return monotonic() - self._advanced_at < REUSE_SECONDS
+
     def advance(self, reader: Reader) -> None:
         """Fetch up to CALLS_MAX more users and roles. Raises `ClusterError` if a call fails; the
         reading can then be continued."""
@@ -65,6 +81,7 @@ class Reading:
             for _ in range(CALLS_MAX):
                 if self.fetched < self.total:
                     self._fetch_next(reader)
+            self._advanced_at = monotonic()
             if self.fetched == self.total and self.directory is None:
                 self.is_consistent = self.is_at(auth.revision(reader))
                 users = tuple(user for user in self._users if user)
@@ -93,9 +110,9 @@ class DirectoryCache:
     def read(self, reader: Reader, continued_id: str = "") -> Reading:
         """Return a reading of the cluster's users and roles. Raises `ClusterError`.
 
-        If `continued_id` is the ID of an unfinished reading, that reading advances. Otherwise the
-        result is as new as the cluster's auth revision. A directory that is too large for one
-        request isn't fetched yet, so that the rest of the page appears at once."""
+        If `continued_id` is the ID of an unfinished reading, that reading advances, however old it
+        is. Otherwise the result is as new as the cluster's auth revision. A directory that is too
+        large for one request isn't fetched yet, so that the rest of the page appears at once."""
         reading = self.unfinished(reader, continued_id) or self._current(reader)
         with self._lock:
             self._readings.pop(reading.id, None)
@@ -115,9 +132,9 @@ class DirectoryCache:
 
     def _current(self, reader: Reader) -> Reading:
         revision = auth.revision(reader)
-        for reading in self._of_connection(reader):
-            if reading.is_at(revision):
-                return reading
+        newest = max(self._of_connection(reader), key=lambda one: one.number, default=None)
+        if newest and newest.is_at(revision) and newest.is_recent:
+            return newest
         return Reading(reader, revision)
 
     def _of_connection(self, reader: Reader) -> list[Reading]:

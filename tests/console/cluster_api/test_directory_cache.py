@@ -24,6 +24,7 @@ class FakeAuth:
         self.revision: auth.Revision | None = auth.Revision(7, True)
         self.lists = 0
         self.gets = 0
+        self.seconds = 0.0
 
     def change(self) -> None:
         if self.revision:
@@ -44,6 +45,7 @@ class FakeAuth:
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAuth:
     fake_auth = FakeAuth(users=25, roles=5)
     monkeypatch.setattr(directory_cache, "CALLS_MAX", 10)
+    monkeypatch.setattr(directory_cache, "monotonic", lambda: fake_auth.seconds)
     monkeypatch.setattr(auth, "revision", lambda reader: fake_auth.revision)
     monkeypatch.setattr(auth, "user_names", fake_auth.user_names)
     monkeypatch.setattr(auth, "role_names", lambda reader: list(fake_auth.roles))
@@ -102,6 +104,36 @@ def test_finished_reading_is_not_reused_after_a_change_even_by_its_id(
     first = visit(directories)
     fake.revision = revision
     assert directories.read(READER, first.id) is not first
+
+
+def test_older_reading_is_not_reused_when_a_restore_repeats_its_revision(fake: FakeAuth) -> None:
+    directories = DirectoryCache()
+    first = visit(directories)
+    fake.change()
+    visit(directories)
+    fake.revision = first.revision
+    assert visit(directories) is not first
+
+
+def test_reading_is_reused_for_a_minute_after_it_has_finished(fake: FakeAuth) -> None:
+    directories = DirectoryCache()
+    reading = directories.read(READER)
+    for _ in range(3):
+        fake.seconds += 100
+        assert directories.read(READER, reading.id) is reading
+    assert reading.directory is not None
+    fake.seconds += 59
+    assert directories.read(READER) is reading
+    fake.seconds += 1
+    assert directories.read(READER) is not reading
+
+
+def test_new_visit_does_not_continue_an_abandoned_reading(fake: FakeAuth) -> None:
+    directories = DirectoryCache()
+    reading = directories.read(READER, directories.read(READER).id)
+    assert directories.read(READER) is reading
+    fake.seconds += 60
+    assert directories.read(READER) is not reading
 
 
 def test_each_visit_reads_again_if_the_cluster_has_no_auth_revision(fake: FakeAuth) -> None:
