@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from console.cluster_api import conversion
-from console.cluster_api.errors import domain_error
+from console.cluster_api.errors import ClusterError, Denied, SignInRejected, domain_error
 from console.domain.records import Event
 from kvserver.client import CallFailed, Client
+from kvserver.client.errors import TOKEN_FAILURES
 from kvserver.client.key_ranges import KeyRange
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -128,6 +129,19 @@ class Feed:
         for part in self.parts:
             part.follow.close()
 
+    def stop_denied(self, check_readable: Callable[[KeyRange], None]) -> None:
+        """Stop the parts for which `check_readable` says that the etcd user has lost permission.
+        etcd checks permissions only when a watch is created (spec/auth.md §5). This blocks."""
+        for part in self.parts:
+            try:
+                if not part.follow.is_closed:
+                    check_readable(part.keys)
+            except (Denied, SignInRejected) as error:
+                if not error.message.endswith(TOKEN_FAILURES):  # a new token may be accepted
+                    part.stop(error)
+            except ClusterError:
+                return  # the watch itself reports an unreachable cluster
+
     @property
     def waiting(self) -> int:
         """The number of events since the last `take`, including dropped events."""
@@ -185,7 +199,8 @@ class Feed:
 
 
 class Part:
-    """The watch of one key range of a `Feed`. Only the part's own thread modifies the part."""
+    """The watch of one key range of a `Feed`. Only the part's own thread modifies the part, except
+    through `stop`."""
 
     def __init__(self, feed: Feed, keys: KeyRange, follow: ResumableWatch) -> None:
         self._feed = feed
@@ -195,14 +210,21 @@ class Part:
         self.next_revision = follow.next_revision
         self.connection = Connection("connecting", follow.next_revision)
         self.thread = threading.Thread(target=self._run, name="watch", daemon=True)
+        self._error: ClusterError | None = None
+
+    def stop(self, error: ClusterError) -> None:
+        """End the watch, and show `error` as the reason."""
+        self._error = error
+        self.follow.close()
 
     def _run(self) -> None:
         try:
             for item in self.follow:
                 self.note(item)
         except CallFailed as error:
-            refused = domain_error(error)
-            why = refused.message.removeprefix("etcdserver: ")
+            self._error = domain_error(error)
+        if self._error:
+            why = self._error.message.removeprefix("etcdserver: ")
             self.connection = Connection("stopped", self.next_revision, why)
 
     def note(self, item: object) -> None:

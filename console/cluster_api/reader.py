@@ -32,7 +32,16 @@ from console.cluster_api.member_metrics import member_metrics
 from console.cluster_api.read_slots import SMALL_BYTES, read_slot
 from console.domain.history.versions import KeyVersions
 from console.domain.paging import PAGE_KEYS, Page
-from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
+from console.domain.records import (
+    INT64_MAX,
+    Event,
+    History,
+    Key,
+    LeaseList,
+    LeaseTime,
+    Listing,
+    Part,
+)
 from console.models import Cluster
 from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Defragmentation, Member
@@ -153,6 +162,17 @@ class Reader:
 
     def count(self, keys: KeyRange, revision: int = 0) -> int:
         return self._range(keys.start, keys.end, count_only=True, revision=revision).count
+
+    def check_readable(self, keys: KeyRange) -> None:
+        """Raise `Denied` unless the etcd user may read the whole range.
+
+        This reads no key, whereas etcd visits every key to count a range. It asks for a future
+        revision, which the server rejects right after it has checked the permission."""
+        try:
+            self._read(lambda client: client.range(keys.start, keys.end, revision=INT64_MAX))
+        except ClusterError as error:
+            if error.code != "OUT_OF_RANGE":
+                raise
 
     def key(self, key: bytes, revision: int = 0) -> tuple[Key | None, int]:
         """Read one key at `revision` (0: newest). Return the key, or None if it doesn't exist,

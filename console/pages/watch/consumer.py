@@ -76,7 +76,16 @@ class WatchConsumer(LiveConsumer):
         """The first revision that is written after the feed was opened."""
         self._dropped: tuple[int, ...] = ()
         """The first and the last revision with dropped events, if there are any."""
+        self._feed: Feed | None = None
         await super().connect()
+
+    async def _check_access(self) -> int | None:
+        """Also check that the etcd user may still read the watched ranges."""
+        refusal = await super()._check_access()
+        if self._feed and not refusal:
+            stop_denied = database_sync_to_async(self._feed.stop_denied, thread_sensitive=False)
+            await stop_denied(Reader(self.cluster).check_readable)
+        return refusal
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         """Handle a JSON message from the watch page. A message can have these fields:
@@ -123,7 +132,6 @@ class WatchConsumer(LiveConsumer):
             await self.close(CLOSE_TOO_MANY)
             return
         ranges_open[account.pk] += range_count
-        feed: Feed | None = None
         try:
             try:
                 position = await asyncio.wait_for(self._hello, HELLO_SECONDS)
@@ -131,16 +139,16 @@ class WatchConsumer(LiveConsumer):
                 await self.close(CLOSE_HELLO_TIMEOUT)
                 return
             try:
-                feed = await self._open_feed(scope, position)
+                self._feed = await self._open_feed(scope, position)
             except ClusterError:
                 await self.close(CLOSE_UNAVAILABLE)
                 return
-            feed.start()
-            await self._stream_events(self.as_request(account), feed, scope, position)
+            self._feed.start()
+            await self._stream_events(self.as_request(account), self._feed, scope, position)
         finally:
             ranges_open[account.pk] -= range_count
-            if feed:
-                feed.close()
+            if self._feed:
+                self._feed.close()
 
     async def _open_feed(self, scope: Scope, position: Position) -> Feed:
         start_revisions = {cursor.keys: cursor.revision for cursor in position.cursors}

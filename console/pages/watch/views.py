@@ -75,7 +75,7 @@ def _denied_ranges(reader: Reader, scope: Scope) -> dict[KeyRange, str]:
     denied = {}
     for keys in scope.ranges:
         try:
-            reader.count(keys)
+            reader.check_readable(keys)
         except Denied as error:
             denied[keys] = error.message
     return denied

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import html
+import json
+import re
 from importlib import import_module
 
 from asgiref.sync import sync_to_async
@@ -9,13 +12,19 @@ from channels.testing import WebsocketCommunicator
 from django.conf import settings
 from django.contrib.auth import BACKEND_SESSION_KEY, HASH_SESSION_KEY, SESSION_KEY
 
+from console.domain.byte_text import show
+from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.serving.application import create_application
+from console.web.key_urls import pairs_url
+from kvserver.client.key_ranges import prefix_range
 from tests.console.support.accounts import make_account
+from tests.console.support.pages import revisions
 from tests.support.members.servers import ServerProcess
 
 PATH = "/ws/c/one/overview"
+CLOSE = "websocket.close"
 
 
 SECONDS_MAX = 60
@@ -54,5 +63,53 @@ async def closed_with(communicator: WebsocketCommunicator) -> int:
     message = await communicator.receive_output(timeout=SECONDS_MAX)
     while message["type"] == "websocket.send":
         message = await communicator.receive_output(timeout=SECONDS_MAX)
-    assert message["type"] == "websocket.close"
+    assert message["type"] == CLOSE
     return message["code"]
+
+
+class WatchClient:
+    """A test client for the watch WebSocket that behaves like the browser."""
+
+    def __init__(self, session: str, *prefixes: bytes, **more: str) -> None:
+        pairs = [("prefix", show(prefix)) for prefix in prefixes]
+        self._socket = socket(session, pairs_url("/ws/c/one/watch", pairs + list(more.items())))
+        self._ranges = [prefix_range(prefix) for prefix in prefixes]
+        self.text = ""
+
+    async def open(self, start: int, had: str = "", **extra: object) -> WatchClient:
+        """Connect as a page rendered at revision `start`. `had` is the position before a
+        reconnect."""
+        await self._socket.connect(timeout=SECONDS_MAX)
+        page = Position(tuple(Cursor(keys, start) for keys in self._ranges), start)
+        await self.send({"page": had or pack(page)} | extra)
+        return self
+
+    @property
+    def position(self) -> str:
+        return html.unescape(re.search(r'data-position="([^"]*)"', self.text)[1])
+
+    async def send(self, message: dict[str, object]) -> None:
+        await self._socket.send_to(json.dumps(message))
+
+    async def frame(self) -> str:
+        """Receive and acknowledge the next frame."""
+        text = await self._socket.receive_from(timeout=SECONDS_MAX)
+        self.text = text + self.text
+        await self.send({"ack": 1})
+        return text
+
+    async def closed_with(self) -> int:
+        while (message := await self._socket.receive_output(timeout=SECONDS_MAX))["type"] != CLOSE:
+            await self.send({"ack": 1})
+        return message["code"]
+
+    async def until(self, condition) -> None:
+        while not condition(self):
+            await self.frame()
+
+    @property
+    def revisions(self) -> list[int]:
+        return revisions(self.text)
+
+    async def close(self) -> None:
+        await self._socket.disconnect(timeout=SECONDS_MAX)

@@ -14,7 +14,7 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.urls import reverse
 
-from console.cluster_api import Reader
+from console.cluster_api import Reader, Unreachable
 from console.cluster_api.feed import EventCounts, Feed, Part, feed_of
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
@@ -31,12 +31,18 @@ from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import counts, revisions, select, states, texts, words
-from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
+from tests.console.support.sockets import (
+    SECONDS_MAX,
+    WatchClient,
+    closed_with,
+    session_of,
+    socket,
+    viewer,
+)
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess, wait_until
 from tests.support.tiers import sampled
 
-CLOSE = "websocket.close"
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
@@ -176,54 +182,6 @@ def test_watch_export_of_several_ranges_is_ordered_by_revision(as_viewer, store,
 
 
 # --- the socket ---------------------------------------------------------------------------------
-
-
-class WatchClient:
-    """A test client for the watch WebSocket that behaves like the browser."""
-
-    def __init__(self, session: str, *prefixes: bytes, **more: str) -> None:
-        pairs = [("prefix", show(prefix)) for prefix in prefixes]
-        self._socket = socket(session, pairs_url("/ws/c/one/watch", pairs + list(more.items())))
-        self._ranges = [prefix_range(prefix) for prefix in prefixes]
-        self.text = ""
-
-    async def open(self, start: int, had: str = "", **extra: object) -> WatchClient:
-        """Connect as a page rendered at revision `start`. `had` is the position before a
-        reconnect."""
-        await self._socket.connect(timeout=SECONDS_MAX)
-        page = Position(tuple(Cursor(keys, start) for keys in self._ranges), start)
-        await self.send({"page": had or pack(page)} | extra)
-        return self
-
-    @property
-    def position(self) -> str:
-        return html.unescape(re.search(r'data-position="([^"]*)"', self.text)[1])
-
-    async def send(self, message: dict[str, object]) -> None:
-        await self._socket.send_to(json.dumps(message))
-
-    async def frame(self) -> str:
-        """Receive and acknowledge the next frame."""
-        text = await self._socket.receive_from(timeout=SECONDS_MAX)
-        self.text = text + self.text
-        await self.send({"ack": 1})
-        return text
-
-    async def closed_with(self) -> int:
-        while (message := await self._socket.receive_output(timeout=SECONDS_MAX))["type"] != CLOSE:
-            await self.send({"ack": 1})
-        return message["code"]
-
-    async def until(self, condition) -> None:
-        while not condition(self):
-            await self.frame()
-
-    @property
-    def revisions(self) -> list[int]:
-        return revisions(self.text)
-
-    async def close(self) -> None:
-        await self._socket.disconnect(timeout=SECONDS_MAX)
 
 
 async def start_of(store: Store) -> int:
@@ -563,6 +521,25 @@ async def test_revoked_role_ends_the_watch(
     assert await watch.closed_with() == code
     await watch.close()
     assert consumer.WatchConsumer.ranges_open.total() == 0
+
+
+async def test_failed_permission_check_stops_no_watch(server, store, prefix, monkeypatch) -> None:
+    checks = []
+
+    def time_out(reader: Reader, keys: KeyRange) -> None:
+        checks.append(keys)
+        raise Unreachable("UNAVAILABLE", "no member responds", "")
+
+    monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
+    monkeypatch.setattr(Reader, "check_readable", time_out)
+    watch = await WatchClient(await viewer(server), prefix).open(await start_of(store))
+    await sync_to_async(wait_until, thread_sensitive=False)(
+        lambda: len(checks) > 1, SECONDS_MAX, "the permission is checked twice"
+    )
+    written = await sync_to_async(store.put)(prefix + b"a", b"v")
+    await watch.until(lambda w: written in w.revisions)
+    assert "stopped" not in watch.text
+    await watch.close()
 
 
 async def test_watch_frame_size_is_limited_for_large_keys_and_values(server, store, prefix) -> None:
