@@ -20,9 +20,6 @@
     all("[data-copy], [data-copy-text]", root).forEach((element) => {
       element.hidden = !navigator.clipboard;
     });
-    all("[data-countdown]", root).forEach((element) => {
-      element.dataset.endsAt = Date.now() + Number(element.dataset.countdown) * 1000;
-    });
   }
 
   // --- the bar that reveals secrets follows a part of the page that htmx has replaced -------------
@@ -234,22 +231,24 @@
     else button.closest("details").open = false;
   });
 
-  // --- countdowns ------------------------------------------------------------------------------
-  function duration(seconds) {
-    const pad = (number) => String(number).padStart(2, "0");
-    if (seconds < 60) return `${seconds}\u00a0s`;
-    if (seconds < 3600) return `${Math.floor(seconds / 60)}:${pad(seconds % 60)}`;
-    if (seconds < 86400) {
-      return `${Math.floor(seconds / 3600)}\u00a0h ${pad(Math.floor((seconds % 3600) / 60))}\u00a0min`;
-    }
-    return `${Math.floor(seconds / 86400)}\u00a0d ${Math.floor((seconds % 86400) / 3600)}\u00a0h`;
+  // --- relative times advance; the wording is that of the filter `age` in templatetags/console.py --
+  function ageText(seconds) {
+    if (seconds < 60) return "just now";
+    if (seconds < 3600) return `${Math.floor(seconds / 60)}\u00a0min ago`;
+    if (seconds < 2 * 86400) return `${Math.floor(seconds / 3600)}\u00a0h ago`;
+    return `${Math.floor(seconds / 86400)} days ago`;
   }
-  setInterval(() => {
-    all("[data-ends-at]").forEach((element) => {
-      const left = Math.round((Number(element.dataset.endsAt) - Date.now()) / 1000);
-      element.textContent = left > 0 ? duration(left) : "due";
+  function advanceAges() {
+    all("[data-age]").forEach((element) => {
+      // The console sends an age instead of a time, because the browser's clock may be wrong.
+      element.dataset.since ??= Date.now() - Number(element.dataset.age) * 1000;
+      const text = ageText((Date.now() - Number(element.dataset.since)) / 1000);
+      if (element.textContent !== text) element.textContent = text;
     });
-  }, 1000);
+  }
+  advanceAges();
+  document.addEventListener("htmx:load", advanceAges);
+  setInterval(advanceAges, 1000);
 
   // --- a silent WebSocket is replaced, and its element gets the event `live:silent` ---------------
   // The console sends a message at least every 10 s. The silence is counted in ticks, because a

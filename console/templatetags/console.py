@@ -248,9 +248,14 @@ def ago(seconds: float | None) -> str:
 
 @register.filter
 def age(seconds: float | None) -> str:
-    """How long ago something was, in one unit: 8 min ago, 5 h ago, 3 days ago."""
+    """How long ago something was, in one unit: 8 min ago, 5 h ago, 3 days ago. The text
+    advances while the page is open (static/console.js)."""
     if seconds is None:
         return "never"
+    return format_html('<span data-age="{}">{}</span>', int(seconds), _age_text(seconds))
+
+
+def _age_text(seconds: float) -> str:
     if seconds < 60:
         return "just now"
     if seconds < 3600:

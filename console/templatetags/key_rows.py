@@ -41,7 +41,7 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
     if change.precision == "unknown":
         text = '<span class="muted">Unknown</span>'
     else:
-        text = escape(age(change.seconds_ago) if change.is_precise else change.short_text)
+        text = age(change.seconds_ago) if change.is_precise else escape(change.short_text)
     if change.author:
         author = escape(change.author)
         address = f" from {escape(change.shown_address)}" if change.shown_address else ""

@@ -7,6 +7,8 @@
   const TIMEOUT_MS = 20000;
   const PAUSE_MS_MAX = 15000;
   const PAUSE_FACTOR = 5; // a slow cluster is asked less often
+  const LEASE_MS = 5000; // a lease's remaining time changes without a new revision
+  let leaseReadAt = performance.now();
 
   async function get(url, more) {
     const headers = { "HX-Request": "true", "X-Without-Tree": "1", "X-Refresh": "1", ...more };
@@ -41,9 +43,33 @@
     if (change.textContent !== word) change.textContent = word;
     notice.firstElementChild.hidden = revision === base;
   }
-  async function check(chip) {
-    const revisions = await (await get(chip.dataset.url)).json();
+  // The value panel follows its key's row. If the list has no such row, it follows the whole store.
+  async function refreshPeek(storeRevision) {
+    const head = document.querySelector("#peek [data-row]");
+    if (!head) return;
+    const revision = document.getElementById(head.dataset.row)?.dataset.revision ?? storeRevision;
+    if (revision === head.dataset.seen) return;
+    const html = await (await get(head.querySelector("a").href, { "HX-Target": "peek" })).text();
+    if (!head.isConnected) return; // the user has closed the panel, or moved to another key
+    const peek = head.parentElement;
+    Idiomorph.morph(peek, html, { morphStyle: "innerHTML" });
+    peek.querySelector("[data-row]")?.setAttribute("data-seen", revision);
+    htmx.trigger(peek, "htmx:load");
+  }
+  async function readRevisions(chip) {
+    const url = new URL(chip.dataset.url, location.href);
+    const lease = document.getElementById("lease-time");
+    if (lease && performance.now() - leaseReadAt > LEASE_MS) {
+      leaseReadAt = performance.now();
+      url.searchParams.set("lease", lease.dataset.lease);
+    }
+    const revisions = await (await get(url)).json();
     if (revisions.failure) throw new Error(revisions.failure);
+    if (revisions.lease) lease.textContent = revisions.lease;
+    return revisions;
+  }
+  async function check(chip) {
+    const revisions = await readRevisions(chip);
     const notice = document.getElementById("edit-notice");
     const revision = revisions[chip.dataset.follows];
     if (notice) warnEditor(notice, revision);
@@ -51,6 +77,7 @@
       await refresh(chip);
       if (chip.dataset.seen === "0") chip.dataset.seen = revision;
     }
+    await refreshPeek(revisions.store);
     htmx.trigger(document.body, "keys:revision", { revision: revisions.store });
   }
   async function poll() {

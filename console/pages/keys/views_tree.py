@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
+from django.template.loader import render_to_string
 
 from console.cluster_api import ClusterError
 from console.domain.keys.tree import NODES_MAX, folder_of
@@ -11,7 +12,7 @@ from console.domain.keys.view_options import ViewOptions
 from console.domain.roles import Role
 from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
-from console.web.key_urls import InvalidInput, bytes_of, key_of, list_url, number_of
+from console.web.key_urls import InvalidInput, bytes_of, key_of, lease_id, list_url, number_of
 from kvserver.client.key_ranges import KeyRange
 
 
@@ -66,13 +67,21 @@ def revisions(request: ConsoleRequest) -> HttpResponse:
     """Return the store's revision and one key's mod_revision, which is 0 for a missing key.
 
     Open pages poll this view. Unlike a watch, a poll costs the same however many keys change. The
-    revisions are strings, because JSON parsers may round 64-bit numbers."""
+    revisions are strings, because JSON parsers may round 64-bit numbers.
+
+    With the parameter `lease`, also describe that lease's remaining time. A renewal changes no
+    revision."""
     name = key_of(request)
     view_options = ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
+    lease_hex = request.GET.get("lease")
     try:
         part = reader.part(KeyRange(name, b""), 1)
+        lease = reader.lease_time(lease_id(lease_hex)) if lease_hex else None
     except ClusterError as error:
         return JsonResponse({"failure": error.message})
     mod_revision = part.keys[0].mod_revision if part.keys else 0
-    return JsonResponse({"store": str(part.newest), "key": str(mod_revision)})
+    result = {"store": str(part.newest), "key": str(mod_revision)}
+    if lease:
+        result["lease"] = render_to_string("keys/_lease_time.html", {"lease": lease}).strip()
+    return JsonResponse(result)

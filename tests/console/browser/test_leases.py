@@ -52,8 +52,11 @@ def test_lease_is_granted_renewed_and_revoked_with_shortcuts(
     assert served_store.get(b"/leased/by-keyboard") is None
 
 
-def test_remaining_ttl_of_a_lease_counts_down_on_the_page(tab: Visit, lease) -> None:
+def test_open_lease_page_says_how_old_its_remaining_time_is(tab: Visit, lease) -> None:
+    tab.page.clock.install()
     tab.open("/c/local/lease/77")
-    clock = tab.page.locator("dl.meta time")
-    first = clock.text_content()
-    expect(clock).not_to_have_text(first or "")
+    facts = tab.page.locator("dl.meta dd")
+    remaining = facts.first.inner_text()
+    tab.page.clock.fast_forward("01:00:00")
+    expect(facts.nth(1)).to_have_text("1 h ago")
+    expect(facts.first).to_have_text(remaining)
