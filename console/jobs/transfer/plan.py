@@ -71,6 +71,8 @@ class PlanFacts:
     arguments: dict[str, Any]
     folder: str = ""
     """The folder that the user returns to."""
+    source: str | None = None
+    """The folder that the plan moves or deletes, if any."""
     form_url: str = ""
     notes: list[str] = field(default_factory=list)
     resumes: str = ""

@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown, TooLarge, Unreachable, Writer
 from console.cluster_api.identity import describe_user
-from console.domain.byte_text import show
+from console.domain.byte_text import parse, show
 from console.domain.keys.txn import TxnResult, none_newer
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan, effect
@@ -29,7 +29,7 @@ from console.jobs.worker import Actor, JobStep, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.admin import batches
 from kvserver.admin.values.key_files import KeyFileError
-from kvserver.client.key_ranges import KeyRange, after, one_key
+from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.client.txn import Delete, Txn
 
 SKIPPED_SHOWN = 20
@@ -145,7 +145,9 @@ class WriteJob(_PlanJob):
     - `written`: the number of written keys for each kind of change;
     - `skipped`, `skipped_count`: the names of the first skipped keys, and how many were skipped;
     - `revisions`: the revisions of the first and the last transaction;
-    - `is_unconfirmed`: true while the outcome of a write is unknown."""
+    - `is_unconfirmed`: true while the outcome of a write is unknown;
+    - `remaining`: the number of keys in a moved or deleted folder after the last write, or None if
+      they couldn't be counted."""
 
     def process(self, plan: Plan) -> None:
         self.plan = plan
@@ -165,6 +167,22 @@ class WriteJob(_PlanJob):
             # `is_split` is set if a single transaction was too large in an earlier attempt.
             is_atomic = len(batch) == self.step["total"] and not plan.facts.is_split
             self._write_batch(batch, is_atomic=is_atomic)
+        if plan.facts.source is not None:
+            source, target = parse(plan.facts.source), parse(plan.facts.folder)
+            self.step["remaining"] = self._count_remaining(source, target)
+
+    def _count_remaining(self, source: bytes, target: bytes) -> int | None:
+        """Count the keys under `source`. If they were moved to a folder inside `source`, that
+        folder doesn't count. A failure returns None, because all writes have already succeeded."""
+        keys = prefix_range(source)
+        try:
+            revision = self.writer.newest_revision(keys)
+            count = self.writer.count(keys, revision)
+            if target != source and target.startswith(source):
+                count -= self.writer.count(prefix_range(target), revision)
+        except ClusterError:
+            return None
+        return count
 
     def _write_batch(self, rows: list[Row], *, is_atomic: bool) -> None:
         """Write `rows`, and skip those whose keys have changed since the preview. If the cluster

@@ -84,6 +84,7 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "has_plan": has_plan,
         "may_undo": has_written and not is_compacted,
         "is_compacted": is_compacted,
+        "source_url": list_url(job.cluster, parse(job.result.get("source") or "")),
         "back_url": list_url(job.cluster, parse(job.result["folder"])),
     }
 
@@ -147,6 +148,7 @@ def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     result = job_row.result
     facts = PlanFacts(job_row.kind, result["title"], "remainder", {"applied": result["plan"]})
     facts.folder = result["folder"]
+    facts.source = result.get("source")
     facts.resumes = result["first"]
     facts.is_split = job_row.detail == TOO_LARGE
     return _preview_undo_or_resume(request, [job_row], facts)

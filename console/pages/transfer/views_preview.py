@@ -124,6 +124,7 @@ def _create_job(request: ConsoleRequest, plan: Plan, kind: str) -> Job:
         "plan": plan.token,
         "title": plan.facts.title,
         "folder": plan.facts.folder,
+        "source": plan.facts.source,
         # A job and all jobs that resume it share this token, so that they are undone together.
         "first": plan.facts.resumes or plan.token,
     }

@@ -119,6 +119,7 @@ def _preview_move(request: ConsoleRequest, prefix: bytes, target: bytes) -> Http
     arguments = {"prefix": show(prefix), "target": show(target)}
     title = f"Move {show(prefix)} to {show(target)}"
     facts = PlanFacts(Job.Kind.MOVE, title, "move_prefix", arguments, show(target))
+    facts.source = show(prefix)
     facts.form_url = page_url(request.cluster, "move_keys", **arguments)
     return open_preview(request, facts)
 
@@ -136,6 +137,7 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
         prefix = show(given["prefix"])
         title = f"Delete {prefix or 'all keys'}"
         facts = PlanFacts(Job.Kind.DELETE, title, "delete_range", {"prefix": prefix}, prefix)
+        facts.source = prefix
     return open_preview(request, facts)
 
 

@@ -14,7 +14,7 @@ from console.jobs import worker
 from console.models import AuditRow, Cluster, ClusterGrant, Job
 from kvserver.admin import batches
 from kvserver.client.channels import Channels
-from tests.console.support.pages import states, text_of
+from tests.console.support.pages import states, text_of, texts
 from tests.console.support.previews import apply, ask, effect, follow, listed, values
 from tests.support.tiers import sampled
 
@@ -204,3 +204,32 @@ def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
 def test_job_page_is_not_found_for_other_kinds_of_jobs(as_editor, cluster: Cluster) -> None:
     job = worker.create_for(cluster, None, Job.Kind.SIZES, [])
     assert as_editor.get(reverse("key_job", args=["one", job.pk])).status_code == 404
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize("target", [None, b"new/", b"old/inside/"])
+@pytest.mark.parametrize("is_added", [False, True])
+def test_move_or_deletion_reports_a_key_added_after_the_preview(
+    as_editor, put, prefix, target: bytes | None, is_added: bool
+) -> None:
+    put("old/a old/b", b"1")
+    if target:
+        preview = ask(as_editor, "move_keys", prefix=prefix + b"old/", target=prefix + target)
+    else:
+        preview = ask(as_editor, "delete_keys", prefix=prefix + b"old/")
+    if is_added:
+        put("old/late", b"1")
+    assert texts(apply(as_editor, preview), "[data-fact=remaining]") == ["1"] * is_added
+
+
+def test_resumed_move_reports_the_remaining_keys(as_editor, put, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(batches, "OPS_MAX", 2)
+    put("old/a old/b old/c", b"1")
+    preview = ask(as_editor, "move_keys", prefix=prefix + b"old/", target=prefix + b"new/")
+    put("old/late", b"1")
+    apply_with(as_editor, preview, monkeypatch, refuse)
+    job = Job.objects.get(lane=Job.Lane.KEYS)
+    resumed = apply(
+        as_editor, as_editor.get(reverse("resume_key_job", args=["one", job.pk]), follow=True)
+    )
+    assert text_of(resumed, "[data-fact=remaining]") == "1"
