@@ -298,6 +298,8 @@ class Monitor:
                 # Give the current member more time, because the whole cluster may be slow.
                 self._wait_until_late(current)
             self.is_token_rejected = current.is_token_rejected
+            if token and _is_token_unanswered(candidates):
+                self._known.token = None
             if not _is_cluster_replaced(candidates):
                 candidates = self._without_foreign(candidates)
             # The current member wins a tie, because it is first in the list.
@@ -409,6 +411,19 @@ class Monitor:
             return CallFailed(Code.UNAVAILABLE, failures[0].message, tried, was_sent=False)
         voter_failures = [failure for failure in failures if failure.message != NOT_FOR_LEARNER]
         return (voter_failures or failures)[-1]
+
+
+def _is_token_unanswered(candidates: list[_Candidate]) -> bool:
+    """Whether the current member, the first candidate, answers only calls without the auth token.
+
+    etcd holds a call until it has applied the Raft entry that issued the call's token. A restored
+    cluster begins a new log, so it may never reach the index of an older token."""
+    current, *others = candidates
+    is_identified = current.cluster_id is not None
+    serving = [other.stubs.endpoint for other in others if other.health is Health.SERVING]
+    return (
+        is_identified and current.health is Health.NO_ANSWER and current.stubs.endpoint in serving
+    )
 
 
 def _is_cluster_replaced(candidates: list[_Candidate]) -> bool:

@@ -42,6 +42,7 @@ class Member(grpc.GenericRpcHandler):
         self.received = Counter[str]()
         self.errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         self.silent: set[str] = set()
+        self.silent_tokens: set[str] = set()
         self.held: dict[str, list[threading.Event]] = {}
         """For each call to a silent method, the event that lets the member answer it."""
 
@@ -56,7 +57,10 @@ class Member(grpc.GenericRpcHandler):
         if name == "Range" and rpc_pb2.RangeRequest.FromString(request).count_only:
             name = "probe"
         may_answer = threading.Event()
-        if name in self.silent and context.add_callback(may_answer.set):
+        token = dict(context.invocation_metadata()).get("token")
+        if (name in self.silent or token in self.silent_tokens) and context.add_callback(
+            may_answer.set
+        ):
             self.held.setdefault(name, []).append(may_answer)
         else:
             may_answer.set()
@@ -64,6 +68,8 @@ class Member(grpc.GenericRpcHandler):
         may_answer.wait()
         if error := self.errors.get(name):
             context.abort(*error)
+        if name == "Authenticate":
+            return rpc_pb2.AuthenticateResponse(token=str(self.received[name])).SerializeToString()
         return rpc_pb2.PutResponse(header=self.header).SerializeToString()  # fits all methods
 
 
@@ -202,6 +208,14 @@ def test_client_follows_a_restore_with_a_warning(members, connect, call, has_aut
     member.header.cluster_id = 11
     assert call(etcd).header.cluster_id == 11
     assert caplog.text.count("continuing with the cluster b") == 1
+
+
+def test_client_replaces_a_token_that_a_restored_etcd_never_answers(members, connect) -> None:
+    member = members[0]
+    etcd = connect([member.address], user="ann", password="secret")
+    etcd.get("k")
+    member.silent_tokens = {str(member.received["Authenticate"])}
+    assert etcd.range("k").header.member_id == 1
 
 
 @pytest.mark.usefixtures("never_late")
