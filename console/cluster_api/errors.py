@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvserver.admin.endpoint_guard import NOWHERE, ONLY_FOREIGN
 from kvserver.client import CallFailed, errors
 from kvserver.errors import AuthFailed, Code, NoSpace, TooManyOps
 
@@ -82,6 +83,8 @@ def cluster_errors() -> Iterator[None]:
 
 def domain_error(error: CallFailed) -> ClusterError:
     """Return the `ClusterError` that corresponds to an error of the client."""
+    if error.endpoint == str(NOWHERE) and not error.is_outcome_unknown:
+        return OtherCluster(error.code.name, ONLY_FOREIGN, "")
     kind = KINDS.get(type(error), ClusterError)
     if kind is ClusterError and _is_too_large(error):
         kind = TooLarge

@@ -33,6 +33,8 @@ ADOPTION_SECONDS = 2.0
 """Replaces OTHERS_SECONDS while the guard has no cluster ID and must adopt the most common ID."""
 NOWHERE = Endpoint.of_flag("unix:///dev/null", prefers_tls=False)
 """A placeholder for a client without a usable endpoint. Connecting to it fails."""
+ONLY_FOREIGN = "another cluster responds at its endpoints, for example after a restore"
+"""What to report instead of a failed connection to NOWHERE."""
 
 
 class EndpointGuard:

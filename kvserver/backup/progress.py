@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvserver.admin.endpoint_guard import NOWHERE, ONLY_FOREIGN
 from kvserver.client import CallFailed
 from kvserver.errors import BackupError
 from kvserver.platform.clock import Clock
@@ -109,5 +110,7 @@ def warning_if_slow(url: str) -> Iterator[None]:
 
 def failure_text(error: Exception) -> str:
     if isinstance(error, CallFailed):
+        if error.endpoint == str(NOWHERE):
+            return f"can't read the cluster: {ONLY_FOREIGN}"
         return f"can't read the cluster at {error.endpoint}: {error.reason}"
     return str(error) or repr(error)

@@ -276,3 +276,10 @@ def test_backup_needs_a_stored_user(backups, cluster) -> None:
     backups.update()
     assert running() == others
     assert "no stored etcd user" in ContinuousBackup.of(cluster).error
+
+
+def test_runner_says_that_another_cluster_responds(backups, cluster, caplog) -> None:
+    Cluster.objects.update(etcd_cluster_id="1")
+    run_until(backups, lambda: ContinuousBackup.of(cluster).error)
+    assert "another cluster responds" in ContinuousBackup.of(cluster).error
+    assert "/dev/null" not in caplog.text
