@@ -38,6 +38,10 @@ def _target(directory: Path, number: int) -> backup.Target:
     return backup.open_target(str(directory / str(number)))
 
 
+def _targets(directory: Path) -> list[backup.Target]:
+    return [_target(directory, number) for number in _target_numbers(directory)]
+
+
 class ConnectionRunner(backup.Runner):
     """Backs up a connection's cluster, with the stored credentials.
 
@@ -73,12 +77,15 @@ class ConnectionRunner(backup.Runner):
         """Return a new target, because the current target holds another cluster's backup."""
         return _target(self._directory, max(_target_numbers(self._directory)) + 1)
 
+    def earlier_targets(self) -> list[backup.Target]:
+        return [target for target in _targets(self._directory) if target.url != self.target.url]
+
 
 def periods(cluster: Cluster) -> list[backup.Period]:
     """Return the restorable periods of all targets. The newest one is last."""
     if cluster.backup_url:
         return list(backup.read_catalog(backup.open_target(cluster.backup_url)).periods)
-    targets = (_target(directory_of(cluster), n) for n in _target_numbers(directory_of(cluster)))
+    targets = _targets(directory_of(cluster))
     return [period for target in targets for period in backup.read_catalog(target).periods]
 
 

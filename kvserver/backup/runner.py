@@ -121,6 +121,11 @@ class Runner:
         backups. By default, it raises `refusal`."""
         raise refusal
 
+    def earlier_targets(self) -> list[Target]:
+        """A hook that returns the targets that `next_target` has replaced. The retention applies to
+        them too. It is called in a thread, and may block."""
+        return []
+
     def _run_in_thread(self) -> None:
         pauses = backoff(self.policy.check_seconds)
         while not self.stopping.is_set():
@@ -263,8 +268,11 @@ class Runner:
             if self._writer and not self.stopping.is_set():
                 self._is_expiring = True
                 with self.progress.retried("retention"):
-                    await self._expire(self._trusted_time())
+                    now = self._trusted_time()
+                    await self._expire(now)
                     await self._make_room(self.progress.errors)
+                    for target in await in_thread(self.earlier_targets):
+                        await in_thread(apply_retention, target, self.policy.retention, now)
                 self._is_expiring = False
 
     def _trusted_time(self) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
+from functools import partial
 from io import BytesIO
 
 import pytest
@@ -21,7 +22,8 @@ from console.models import Alert, AuditRow, Cluster, ContinuousBackup
 from console.monitoring.alerts import check_backups
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
-from kvserver.backup import format, open_target, read_catalog
+from kvserver.backup import Policy, format, open_target, read_catalog
+from tests.backup.helpers import write_series
 from tests.console.support.pages import cell, counts, errors, fact, states, text_of
 from tests.console.support.previews import apply, effect, problem, values
 from tests.support.members.clusters import running_cluster
@@ -283,3 +285,19 @@ def test_runner_says_that_another_cluster_responds(backups, cluster, caplog) -> 
     run_until(backups, lambda: ContinuousBackup.of(cluster).error)
     assert "another cluster responds" in ContinuousBackup.of(cluster).error
     assert "/dev/null" not in caplog.text
+
+
+@pytest.fixture
+def quick_checks(monkeypatch) -> None:
+    """Let runners check their backup and apply the retention often."""
+    monkeypatch.setattr("kvserver.backup.Policy", partial(Policy, check_seconds=0.2))
+
+
+def test_days_to_keep_apply_to_an_earlier_backup_except_its_last_state(
+    quick_checks, backups, cluster
+) -> None:
+    earlier = open_target(str(directory_of(cluster) / "1"))
+    (directory_of(cluster) / "2").mkdir(parents=True)
+    write_series(earlier, int(now().timestamp()) - 40 * 86400, range(2, 9), snapshots=[2, 5])
+    run_until(backups, lambda: len(read_catalog(earlier).snapshots) == 1)
+    assert read_catalog(earlier).find().revision == 8
