@@ -5,6 +5,7 @@ processes that don't run the backup. `kvserver.backup` defines periods and gaps.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
@@ -14,7 +15,7 @@ from django.utils.timezone import now
 from console.cluster_api import continuous_backup
 from console.domain.alerts import LAG_MAX
 from console.models import Cluster, ContinuousBackup
-from kvserver.backup import Catalog, Period
+from kvserver.backup import Catalog, Loss, Period, list_losses
 from kvserver.errors import BackupError
 
 
@@ -25,6 +26,8 @@ class TimeSpan:
     start: datetime
     end: datetime
     period: Period | None = None
+    first_revision: int = 0
+    last_revision: int = 0
 
 
 @dataclass(frozen=True)
@@ -74,13 +77,14 @@ def backup_state(cluster: Cluster) -> BackupState:
     users_problem = ""
     try:
         periods = continuous_backup.periods(cluster)
+        spans = _spans(periods)
         if periods and setting.is_on:
             users_problem = periods[-1].users_problem(now().timestamp())
     except (BackupError, OSError) as error:
         return BackupState(setting, [], str(error), is_readable=False)
     # If the console runs the backup, `setting.error` has the cause of `users_problem`.
     failure = "; ".join(filter(None, (setting.error, users_problem)))
-    return BackupState(setting, _spans(periods), failure or _ambiguous_timeline_error(periods))
+    return BackupState(setting, spans, failure or _ambiguous_timeline_error(periods))
 
 
 def _ambiguous_timeline_error(periods: list[Period]) -> str:
@@ -99,14 +103,27 @@ def _ambiguous_timeline_error(periods: list[Period]) -> str:
 
 
 def _spans(periods: list[Period]) -> list[TimeSpan]:
+    targets = {period.target for period in periods}
+    losses = {target: list_losses(target) for target in targets}
     spans: list[TimeSpan] = []
     for period in periods:
-        # Cut the gaps out of the period. For example, a period from 1 to 9 with a gap from 4 to 6
-        # has the edges [1, 4, 6, 9], and the restorable spans (1, 4) and (6, 9).
-        edges = [period.start, *(edge for gap in period.gaps for edge in gap), period.end]
-        times = [datetime.fromtimestamp(edge, UTC) for edge in edges]
-        for start, end in zip(times[::2], times[1::2], strict=True):
-            if spans and spans[-1].end < start:
-                spans.append(TimeSpan(spans[-1].end, start))
-            spans.append(TimeSpan(start, end, period))
+        for span in _recorded_spans(period, losses[period.target]):
+            if spans and spans[-1].end < span.start:
+                spans.append(TimeSpan(spans[-1].end, span.start))
+            spans.append(span)
     return spans[::-1]
+
+
+def _recorded_spans(period: Period, losses: list[Loss]) -> Iterator[TimeSpan]:
+    """Yield the parts of a period that remain without its losses and its gaps."""
+    for snapshot, end in period.split_at_losses(losses):
+        is_first = snapshot == period.snapshots[0]
+        start = period.start if is_first else snapshot.time
+        first_revision = period.first_revision if is_first else snapshot.revision
+        # For example, a part from 1 to 9 with a gap from 4 to 6 has the edges [1, 4, 6, 9], and the
+        # restorable spans (1, 4) and (6, 9).
+        gaps = [gap for gap in period.gaps if is_first or start <= gap[0]]
+        edges = [start, *(edge for gap in gaps if gap[0] < end.time for edge in gap), end.time]
+        times = [datetime.fromtimestamp(edge, UTC) for edge in edges]
+        for since, until in zip(times[::2], times[1::2], strict=True):
+            yield TimeSpan(since, until, period, first_revision, end.revision)

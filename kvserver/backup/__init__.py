@@ -21,6 +21,7 @@ terms describe what a target holds:
 - The *head* of a series is a small object that says how far the series is complete.
 - A *period* is a snapshot and the series that continue it without a missing revision.
 - A *gap* is a time that can't be restored, because the cluster changed while no series recorded it.
+- A *loss* is a runner's note that it has found stored changes of a period missing.
 - A *timeline* is all periods of one history of the data. Another one begins if the cluster may have
   lost data; `lineage.py` decides that. Two timelines can have the same revision numbers, so a
   person must choose which one to restore.
@@ -40,7 +41,7 @@ changes, retention keeps the whole timeline.
 
 from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, read_catalog
 from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, TargetError
-from kvserver.backup.format import StoredSnapshot, time_text
+from kvserver.backup.format import Loss, StoredSnapshot, list_losses, time_text
 from kvserver.backup.policy import Policy
 from kvserver.backup.restore import Restored, read_keys, snapshot_file, write_snapshot
 from kvserver.backup.retention import Retention, apply_retention, check_deletable, delete_timeline
@@ -60,6 +61,7 @@ __all__ = [
     "Catalog",
     "Damaged",
     "ForeignBackup",
+    "Loss",
     "Moment",
     "NotRestorable",
     "Period",
@@ -79,6 +81,7 @@ __all__ = [
     "delete_timeline",
     "describe_timeline",
     "find_problems",
+    "list_losses",
     "listed_problems",
     "open_target",
     "read_catalog",

@@ -19,6 +19,7 @@ from kvserver.backup.errors import Damaged, NotRestorable
 from kvserver.backup.format import (
     ChangesFile,
     Head,
+    Loss,
     Origin,
     Point,
     StoredSnapshot,
@@ -258,13 +259,39 @@ class Period:
         reached = 0
         for snapshot in self.snapshots:
             if snapshot.revision > reached:
-                end = Point.at(snapshot.revision, snapshot.time)
-                for file in self.changes_after(snapshot.revision):
-                    end = Point(file.last, max(end.time_ms, file.first_time_ms - 1))
+                end = self._end_of_changes(snapshot)
                 reached = end.revision
                 if reached >= self.last_revision:
                     end = self.series[-1].end
                 yield snapshot, end
+
+    def split_at_losses(self, losses: Sequence[Loss]) -> Iterator[tuple[StoredSnapshot, Point]]:
+        """Like `split_at_missing_changes`, but only where a runner has noted one of the target's
+        `losses`. This lists nothing."""
+        names = {series.name for series in self.series}
+        ends = sorted(loss.end for loss in losses if loss.series in names)
+        ends = [end for end in ends if end.revision < self.last_revision]
+        reached = -1
+        for snapshot in self.snapshots:
+            if snapshot.revision > reached:
+                later = (end for end in ends if end.revision >= snapshot.revision)
+                end = next(later, self.series[-1].end)
+                reached = end.revision
+                yield snapshot, end
+
+    def note_loss(self) -> None:
+        """Store a `Loss` if changes after the last snapshot are missing. Raises `TargetError`."""
+        snapshot = self.snapshots[-1]
+        end = self._end_of_changes(snapshot)
+        if end.revision < self.last_revision:
+            format.write_loss(self.target, Loss(snapshot.series, end))
+
+    def _end_of_changes(self, snapshot: StoredSnapshot) -> Point:
+        """Return the last point that a snapshot and the stored changes lead to."""
+        end = Point.at(snapshot.revision, snapshot.time)
+        for file in self.changes_after(snapshot.revision):
+            end = Point(file.last, max(end.time_ms, file.first_time_ms - 1))
+        return end
 
     def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
         """Return the moment at which a revision was recorded. For the last revision, return the end

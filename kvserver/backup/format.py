@@ -9,16 +9,18 @@ The objects have these names:
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
     users/<series>/<index>-<generation>-<auth revision>-<enabled>[-<since>-<until>]
     compactions/<series>/<since>-<compact revision>
+    losses/<series>-<end>
     heads/<series>-<start>[-<parent series>-<parent end>]
     timelines/<timeline>
 
 A series is named `<number>-<timeline>-<cluster ID>-<random>`. Objects are ordered by numbers and
 indexes, never by times. Times are Unix milliseconds; only a snapshot has a readable UTC time.
-`since`, `until`, `start` and `parent end` each have the form `<revision>-<time>`. For a compaction
-and for a change of users, the name holds all the information.
+`since`, `until`, `start`, `end` and `parent end` each have the form `<revision>-<time>`. For a
+compaction, a loss and a change of users, the name holds all the information.
 
 Only the process that started a series writes to it. That process stops writing when it finds the
-head of a later series, or a snapshot of a later timeline. Only heads are updated in place.
+head of a later series, or a snapshot of a later timeline. Any runner may note a loss. Only heads
+are updated in place.
 
 A snapshot is etcd's file, unchanged. That file ends with a SHA-256, whose first bytes are in the
 name. Every other object has three parts:
@@ -58,6 +60,7 @@ CHANGES = "changes"
 USERS = "users"
 HEADS = "heads"
 COMPACTIONS = "compactions"
+LOSSES = "losses"
 TIMELINES = "timelines"
 NAME_DIGEST_BYTES = 8
 DIGEST_BYTES = hashlib.sha256().digest_size
@@ -73,6 +76,7 @@ _USERS = re.compile(
     rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO_NUMBERS}-([01])(?:-{_TWO_NUMBERS}-{_TWO_NUMBERS})?"
 )
 _COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO_NUMBERS}-(\d+)")
+_LOSS = re.compile(rf"{LOSSES}/{_SERIES}-{_TWO_NUMBERS}")
 _HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO_NUMBERS}(?:-{_SERIES}-{_TWO_NUMBERS})?")
 
 
@@ -344,6 +348,31 @@ def list_compactions(target: Target, series: str) -> Iterator[Compaction]:
 
 def write_compaction(target: Target, compaction: Compaction) -> None:
     _write(target, compaction.name, _compressed({}))
+
+
+# Losses
+
+
+class Loss(NamedTuple):
+    """A runner's note that the changes after `end` are missing, so a snapshot of `series` leads
+    only that far. Restores don't use such notes. They let a page show the loss without listing all
+    files of changes."""
+
+    series: str
+    end: Point
+
+    @property
+    def name(self) -> str:
+        return f"{LOSSES}/{self.series}-{self.end}"
+
+
+def list_losses(target: Target) -> list[Loss]:
+    matches = (_LOSS.fullmatch(name) for name, _ in target.list(LOSSES))
+    return [Loss(parts[1], Point(int(parts[2]), int(parts[3]))) for parts in matches if parts]
+
+
+def write_loss(target: Target, loss: Loss) -> None:
+    _write(target, loss.name, _compressed({}))
 
 
 # Users

@@ -208,7 +208,7 @@ def _delete_unneeded_objects(
             _delete_before(target, name, *needed_after[name])
         elif name in was_restorable or is_abandoned:
             delete_series(target, series)
-    for folder in (format.SNAPSHOTS, format.HEADS):
+    for folder in (format.SNAPSHOTS, format.HEADS, format.LOSSES):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
 
 
@@ -259,7 +259,7 @@ def delete_series(target: Target, series: Series) -> None:
 
 
 def _delete_before(target: Target, series: str, revision: float, compacted: float) -> None:
-    """Delete the changes, compactions and users that are needed only before the oldest kept
+    """Delete the changes, compactions, losses and users that are needed only before the oldest kept
     snapshot. That snapshot has `revision` and the compact revision `compacted`."""
     deleted = []
     for file in format.list_changes(target, series, also_damaged=True):
@@ -272,6 +272,9 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
+    for loss in format.list_losses(target):
+        if loss.series == series and loss.end.revision < revision:
+            target.delete(loss.name)
     earlier_users = _user_changes_before(target, series, revision)
     if earlier_users:
         needed = earlier_users[-1]

@@ -198,6 +198,7 @@ class Runner:
             log.warning("the recording is interrupted, because %s", reason)
 
     async def _note_gap(self, catalog: Catalog, place: lineage.Place) -> None:
+        await in_thread(catalog.newest().note_loss)
         if place.timeline == catalog.newest().timeline:
             log.warning("continuing with a new snapshot, because %s", place.reason)
         else:

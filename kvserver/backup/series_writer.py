@@ -326,6 +326,8 @@ class SeriesWriter:
                 self._spawn(partial(self._compare_after_removal, period))
             self._member_ids = member_ids
         is_restorable = period is not None and await in_thread(_is_restorable, period)
+        if period and not is_restorable:
+            await in_thread(period.note_loss)
         if not is_restorable and (period or self._has_snapshot):
             self._users.generation += 1  # objects are lost, so the users are recorded again
         self._has_snapshot = is_restorable

@@ -24,7 +24,7 @@ from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
 from kvserver.backup import Policy, format, open_target, read_catalog
 from tests.backup.helpers import write_series
-from tests.console.support.pages import cell, counts, errors, fact, states, text_of
+from tests.console.support.pages import cell, counts, errors, fact, numbers, states, text_of
 from tests.console.support.previews import apply, effect, problem, values
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, wait_until
@@ -301,3 +301,25 @@ def test_days_to_keep_apply_to_an_earlier_backup_except_its_last_state(
     write_series(earlier, int(now().timestamp()) - 40 * 86400, range(2, 9), snapshots=[2, 5])
     run_until(backups, lambda: len(read_catalog(earlier).snapshots) == 1)
     assert read_catalog(earlier).find().revision == 8
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_missing_changes_are_not_shown_as_recorded_after_a_new_snapshot(
+    quick_checks, backups, cluster, as_admin, store, prefix, is_running: bool
+) -> None:
+    restorable_time(backups, cluster)
+    kept, lost = store.revision(), store.put(prefix + b"key", b"lost")
+    restorable_time(backups, cluster)
+    last = store.put(prefix + b"key", b"later")
+    restorable_time(backups, cluster)
+    if not is_running:
+        backups.stop()
+    [file] = directory_of(cluster).glob(f"*/changes/**/{lost:019}-*")
+    file.unlink()
+    run_until(backups, lambda: len(list(directory_of(cluster).glob("*/snapshots/*.db"))) == 2)
+    restorable_time(backups, cluster)
+    page = as_admin.get(PAGE).text
+    assert cell(page, "Period") == ["Recorded", "Gap", "Recorded"]
+    new, _, old = map(numbers, cell(page, "Revisions"))
+    assert (old[1], new[1]) == (kept, last)
+    assert new[0] == last or not is_running  # a new timeline has the history of its snapshot
