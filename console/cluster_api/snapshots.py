@@ -46,6 +46,8 @@ class SnapshotStream(SnapshotDownload):
 @dataclass(frozen=True, slots=True)
 class BackupEntry:
     """One record of a snapshot file: a version of a key, or its deletion (`kv` is None).
+    A restore that raises the revision leaves a record without a key, whose `kv` is None too.
+
     `revision_key` is the record's key in the file's database, which `key_at` accepts."""
 
     revision_key: bytes
@@ -77,5 +79,6 @@ def key_at(path: str, revision_key: bytes) -> Key | None:
 
 
 def _entry_of(record: BackupRecord) -> BackupEntry:
-    kv = None if record.is_tombstone else conversion.key(record.kv, has_value=True)
+    is_version = record.kv.key and not record.is_tombstone
+    kv = conversion.key(record.kv, has_value=True) if is_version else None
     return BackupEntry(record.revision_key, record.kv.key, record.revision, kv)

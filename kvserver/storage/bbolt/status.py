@@ -29,6 +29,14 @@ class Status:
     """The size of the database in the file, without unused space or a SHA-256 at its end."""
     version: str
     """The storage version; empty before etcd 3.6."""
+    has_bump_record: bool = False
+    """Whether a restore has left a record without a key (spec/bbolt.md R5). Like etcdutl,
+    `total_keys` counts that record."""
+
+    @property
+    def readable_keys(self) -> int:
+        """The number of keys that a client can read."""
+        return self.total_keys - self.has_bump_record
 
 
 def image_status(image: Contents) -> Status:
@@ -55,7 +63,12 @@ def _status(image: Contents, keys: KeyTable[int]) -> Status:
             if name == META.encode():
                 version = dict(pairs).get(STORAGE_VERSION, version)
     return Status(
-        checksum, revision, keys.count(), image.size_bytes, version.decode(errors="replace")
+        checksum,
+        revision,
+        keys.count(),
+        image.size_bytes,
+        version.decode(errors="replace"),
+        has_bump_record=keys.get(b"") is not None,
     )
 
 

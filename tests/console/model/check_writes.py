@@ -5,11 +5,12 @@ The model doesn't follow these writes, so this check runs after all others."""
 from __future__ import annotations
 
 from console.domain.byte_text import parse
+from console.models import Snapshot
 from kvserver.client import CallFailed
 from kvserver.client.key_ranges import prefix_end
 from tests.console.model.check_history import CHANGE_ROWS, revision_of, size_of
 from tests.console.model.generate import random_prefix
-from tests.console.model.visitor import Visitor, rows
+from tests.console.model.visitor import HOME, Visitor, rows
 from tests.console.support import previews
 from tests.console.support.pages import Page, numbers, select, states, text_of, texts
 
@@ -114,3 +115,18 @@ def check_writes(visitor: Visitor) -> None:
     job = _apply(visitor, *preview(visitor, before))
     if job is not None:
         _apply(visitor, previews.follow(visitor.browser, job, "Undo"), before)
+
+
+def check_new_snapshot(visitor: Visitor) -> None:
+    """Save a snapshot, delete all keys, and restore them from the snapshot."""
+    browser = visitor.browser
+    before = _stored(visitor)
+    browser.post(f"{HOME}/maintenance/snapshots/save")
+    snapshot = Snapshot.objects.get()
+    browser.post(f"{HOME}/maintenance/snapshots/browse", {"file": snapshot.name})
+    browsed = visitor.open("maintenance/snapshots/browse", file=snapshot.name)
+    assert snapshot.total_keys == len(before)
+    assert f" {len(before)} live key" in " ".join(browsed.get_text().split())
+    visitor.root.delete(b"\0", b"\0")
+    preview = previews.ask(browser, "restore_keys", source=f"snapshot:{snapshot.name}", prefix="")
+    assert _apply(visitor, preview, before)

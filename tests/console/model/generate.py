@@ -67,17 +67,18 @@ def write_history(clients: dict[str, Client], model: Model, rng: Random, keys: l
     """Write `STEPS` changes with the `clients` of the `AUTHORS`. Most runs compact once."""
     compaction_step = rng.randrange(STEPS * 3 // 2)
     lock_names = rng.sample(keys, 4)
+    first_lease = max(model.leases, default=0) + 1
     for step in range(STEPS):
         author = rng.choice(AUTHORS)
         client = clients[author]
         state = model.states[-1]
         leases = sorted(model.leases)
         dice = rng.random()
-        if step == compaction_step:
-            model.compacted = rng.randint(1, model.newest)
+        if step == compaction_step and model.compacted < model.newest:
+            model.compacted = rng.randint(model.compacted + 1, model.newest)
             client.compact(model.compacted)
         if dice < 0.08:
-            model.leases.add(client.grant_lease(3600, step + 1).ID)
+            model.leases.add(client.grant_lease(3600, first_lease + step).ID)
         elif dice < 0.11 and leases:
             lease = rng.choice(leases)
             client.revoke_lease(lease)

@@ -71,6 +71,15 @@ class Model:
             self.log[revision] = changes
             self.authors[revision] = author
 
+    def restore(self, *, is_bumped: bool) -> None:
+        """Become the cluster that was restored from a snapshot of this one. A snapshot has no
+        authors. With `is_bumped`, the revision rises by one, and the history is compacted."""
+        if is_bumped:
+            self.states.append(self.states[-1])
+            self.log[self.newest] = {}
+            self.compacted = self.newest
+        self.authors = dict.fromkeys(self.log, "")
+
     def permissions(self, right: str, roles: list[str]) -> list[Permission]:
         """The permissions with which `roles` may read, or write."""
         if "root" in roles:

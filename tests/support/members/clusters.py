@@ -11,6 +11,8 @@ timeouts `CALM`, in which no member campaigns only because it wasn't scheduled f
 from __future__ import annotations
 
 import contextlib
+import shutil
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,7 +25,13 @@ import grpc
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.process import form_cluster, start_together
 from tests.support import grpc_stubs as services
-from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, program, wait_until
+from tests.support.members.servers import (
+    KEYDECK_COMMAND,
+    PROGRAMS,
+    ServerProcess,
+    program,
+    wait_until,
+)
 
 SECONDS_MAX = 120.0
 CALL_SECONDS_MAX = 30.0
@@ -316,6 +324,28 @@ def running_cluster(
         finally:
             for process in processes:
                 process.kill()
+
+
+def restore_in_place(member: ServerProcess, snapshot: Path, *flags: str) -> None:
+    """Restart the only member of a cluster from a snapshot, at the same addresses."""
+    member.kill()
+    shutil.rmtree(member.data_dir)
+    tool = PROGRAMS / "kvutl" if member.is_keydeck else Path(member.command[0]).with_name("etcdutl")
+    command = [
+        *(str(tool), "snapshot", "restore", str(snapshot)),
+        *(f"--data-dir={member.data_dir}", f"--name={member.name}"),
+        f"--initial-cluster={member.initial_cluster}",
+        f"--initial-advertise-peer-urls={member.peer_url}",
+    ]
+    subprocess.run([*command, *flags], check=True, timeout=SECONDS_MAX)
+    member.spawn()
+
+    def has_leader() -> bool:  # `answers` would fail if authentication is enabled
+        with contextlib.suppress(OSError):
+            return member.http_answer("/health")[0] == 200
+        return False
+
+    wait_until(has_leader, SECONDS_MAX, "the restored member is healthy")
 
 
 def join(kind: str, data_dir: Path, peer_url: str, initial_cluster: str) -> ServerProcess:
