@@ -17,6 +17,7 @@ from contextlib import closing, suppress
 
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL
+from kvserver.client.waiting import monotonic
 from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2, rpc_pb2
@@ -37,6 +38,8 @@ LARGE_DATABASE_REVISIONS = 1_000
 """The maximum number of revisions to replay in a large database. It is lower than RECENT_REVISIONS,
 because each of the short steps takes etcd 100 ms."""
 STEP_SECONDS = 20.0
+SIZES_KEPT_SECONDS = 60.0
+"""How long measured sizes are cached. A restored cluster reuses revisions for other changes."""
 UNMEASURED_REVISIONS = 500
 """The maximum number of revisions to replay if their sizes can't be measured, because the user may
 not read all keys."""
@@ -60,6 +63,7 @@ class ReplayLimit:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._sizes: dict[int, int] = {}
+        self._cleared_at = monotonic()
 
     def recent_start(self, client: Client, newest: int, compacted: int, until: int = 0) -> int:
         """Return the oldest revision from which a replay doesn't delay writes, or 1 if the whole
@@ -94,6 +98,9 @@ class ReplayLimit:
     def _measured_start(self, client: Client, first: int, newest: int, step_max: int) -> int:
         """Return the oldest revision, not below `first`, from which a replay up to `newest` reads
         at most RECENT_BYTES_MAX. Each step measures up to `step_max` revisions."""
+        if monotonic() - self._cleared_at > SIZES_KEPT_SECONDS:
+            self._sizes = {}
+            self._cleared_at = monotonic()
         sizes = {at: size for at, size in self._sizes.items() if first <= at <= newest}
         self._sizes = sizes
         left_bytes = RECENT_BYTES_MAX

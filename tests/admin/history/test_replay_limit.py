@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from time import monotonic
+
 import pytest
 
 from kvserver.admin.history.replay_limit import (
@@ -38,8 +40,10 @@ def starts(monkeypatch) -> list[int]:
     [(100, 500, 600, 0), (100, 500, 600, 130), (1, 1_000_000, 60, 3)],
 )
 def test_large_revisions_are_measured_once_and_only_up_to_the_limit(
-    tmp_path, starts, keys, value_bytes, revisions, heartbeats
+    tmp_path, starts, keys, value_bytes, revisions, heartbeats, monkeypatch
 ) -> None:
+    monkeypatch.setattr("kvserver.admin.history.replay_limit.SIZES_KEPT_SECONDS", 3600)
+
     def bytes_from(start: int) -> int:
         return (last_large - start + 1) * keys * (value_bytes + EVENT_BYTES)
 
@@ -81,3 +85,19 @@ def test_large_values_behind_small_ones_are_read_only_if_needed_and_only_in_part
         monkeypatch.setattr("kvserver.admin.history.replay_limit.RECENT_REVISIONS", 100)
         assert len(PastChanges(client, b"/quiet", b"", 0).read()) == 2
         assert not starts
+
+
+def test_sizes_are_measured_again_after_a_while(tmp_path, starts, monkeypatch) -> None:
+    """A restored cluster uses the same revision numbers for other changes."""
+    with running_cluster(ETCD, tmp_path) as [server], server.client() as client:
+        for _ in range(3):
+            newest = client.put("/blob", bytes(1_000_000)).header.revision
+        wait_until(lambda: client.status().dbSizeInUse > SMALL_DATABASE_BYTES, 60, "a commit")
+        limit = ReplayLimit()
+        limit.recent_start(client, newest, 0)
+        starts.clear()
+        monkeypatch.setattr(
+            "kvserver.admin.history.replay_limit.monotonic", lambda: monotonic() + 61
+        )
+        limit.recent_start(client, newest, 0)
+        assert starts
