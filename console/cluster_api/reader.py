@@ -358,6 +358,10 @@ class Reader:
         described in `Observation`."""
         connection = clients.connection(self.cluster)
         observation = connection.observer.observe(STATUS_SECONDS)
+        if connection.guard.is_confirmed and not any(one.status for one in observation.members):
+            # Only the guard's calls, which have no auth token, were answered. A restored etcd
+            # ignores calls with an old token, and the client's check replaces such a token.
+            connection.client.transport.monitor.request_check()
         ends = certificates.ends(observation.members, self._config)
         members = member_metrics.added_to(observation.members, self._config)
         observation = replace(

@@ -13,7 +13,7 @@ import pytest
 from django.urls import reverse
 
 from console import encryption
-from console.cluster_api import directory_cache
+from console.cluster_api import Reader, directory_cache
 from console.cluster_api.client_pool import clients
 from console.jobs import runner
 from console.models import Cluster
@@ -128,6 +128,10 @@ def test_pages_agree_with_the_model_after_a_restore(
         form = {"name": "one", "environment": "development", "colour": "teal", "is_replaced": "on"}
         form |= {"endpoints": member.client_url, "etcd_user": "root"}
         assert visitor.browser.post(reverse("edit_cluster", args=["one"]), form).status_code == 302
+    with monkeypatch.context() as patch:
+        patch.setattr("console.cluster_api.reader.STATUS_SECONDS", 2.0)
+        reader = Reader(Cluster.objects.get())
+        wait_until(lambda: reader.health().has_quorum, 60, "the console sees a quorum", 0.2)
     monkeypatch.setattr(directory_cache, "monotonic", lambda: monotonic() + 60)
     with as_user(member, "root", PASSWORD) as root:  # etcd doesn't answer calls with an old token
         visitor.client = visitor.root = root
