@@ -83,6 +83,8 @@ def role(reader: Reader, name: str) -> EtcdRole:
     permissions = (
         Permission(auth_pb2.Permission.Type.Name(perm.permType).lower(), perm.key, perm.range_end)
         for perm in reader._read(lambda client: client.get_role(name)).perm
+        # Newer servers describe root's full access as a permission with an empty key.
+        if perm.key or name != ROOT
     )
     return EtcdRole(name, tuple(permissions))
 

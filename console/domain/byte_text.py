@@ -8,7 +8,7 @@ as `\xNN`. So `parse(show(data)) == data` for all data.
 import re
 import unicodedata
 
-from kvserver.client.key_ranges import KeyRange, prefix_end
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
 
 # The Unicode categories of visible characters: letters, marks, numbers, punctuation and symbols.
 # Control, bidirectional, zero-width, private and unassigned characters are escaped.
@@ -16,19 +16,17 @@ VISIBLE = frozenset("LMNPS")
 ESCAPE = re.compile(r"\\(?:x(?P<hex>[0-9a-fA-F]{2})|\\)|(?P<invalid>\\)")
 
 
-def range_words(start: bytes, end: bytes | None) -> str:
-    """Describe a key range in words. An `end` of None means all keys from `start` on."""
-    if end is None:
-        return "all keys" if start in (b"", b"\0") else f"from {show(start)} on"
-    if end == start + b"\0":
-        return show(start)
-    if end == prefix_end(start):
-        return f"under {show(start)}"
-    return f"from {show(start)} to before {show(end)}"
-
-
 def describe_range(keys: KeyRange) -> str:
-    return range_words(keys.start, keys.end if keys.has_end else None)
+    """Describe a key range in words, such as "under /config/". A single key is shown as it is."""
+    if not keys.start and keys.is_empty:
+        return "no keys"
+    if not keys.has_end:
+        return "all keys" if keys.start <= FROM_NUL else f"from {show(keys.start)} on"
+    if not keys.range_end:
+        return show(keys.start)
+    if keys.is_prefix:
+        return f"under {show(keys.start)}"
+    return f"from {show(keys.start)} to before {show(keys.end)}"
 
 
 def show(data: bytes) -> str:

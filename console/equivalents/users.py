@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from console.domain.users.directory import Permission
-from console.domain.users.spans import shape_of
+from console.domain.users.shapes import shape_of
 from console.equivalents.command import Command
 from console.equivalents.etcdctl import Etcdctl, Flag, Unquoted
 from kvserver.client.key_ranges import FROM_NUL

@@ -21,13 +21,11 @@ from django.utils.timezone import localtime
 
 from console.cluster_api.identity import describe_user
 from console.cluster_api.limited_reader import LimitedReader
-from console.cluster_api.own_access import Writable
 from console.domain.byte_size import bytesize
 from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.history.timeline import TimelineEntry
 from console.domain.keys.search import Excerpt
-from console.domain.users.spans import Span, span_of
 from console.domain.values import masking
 from console.domain.values.decoders import Decoded, arrows_in_order, visible
 from console.domain.values.diff import Row
@@ -45,6 +43,7 @@ from console.web.icons import PATHS
 from kvserver import guides
 from kvserver.admin.health.facts import Server
 from kvserver.admin.health.model import Health
+from kvserver.admin.permissions import Writable
 from kvserver.admin.values.value_diff import HIDDEN_CHANGE, Difference
 from kvserver.client.key_ranges import KeyRange, after
 
@@ -375,13 +374,13 @@ def etcd_user(context: Context) -> str:
 def may_restore(writable: Writable, entry: TimelineEntry) -> bool:
     """Whether the etcd user may write any key that a revision has changed."""
     if entry.count > len(entry.sample):
-        return writable.overlaps(Span(entry.first, after(entry.last)))
+        return writable.overlaps(KeyRange(entry.first, after(entry.last)))
     return any(event.key in writable for event in entry.sample)
 
 
 @register.filter
 def may_change_folder(writable: Writable, keys: KeyRange) -> bool:
-    return writable.allows_preview(span_of(keys.start, keys.end))
+    return writable.allows_preview(keys)
 
 
 @register.simple_tag(takes_context=True)

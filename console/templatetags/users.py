@@ -1,15 +1,16 @@
-"""Template tags and filters for etcd users, roles and the key ranges (`Span`) of permissions."""
+"""Template tags and filters for etcd users, roles and the key ranges of permissions."""
 
 from __future__ import annotations
 
 from django import template
 
-from console.domain.byte_text import range_words, show
+from console.domain.byte_text import describe_range, show
 from console.domain.users.directory import Permission
 from console.domain.users.lint import unusual_range
-from console.domain.users.spans import Span, shape_fields
+from console.domain.users.shapes import shape_fields
 from console.models import Cluster
 from console.pages.users.forms import access_url
+from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
 register.simple_tag(access_url)
@@ -22,9 +23,9 @@ def name(text: str) -> str:
 
 
 @register.filter
-def interval(span: Span) -> str:
+def interval(span: KeyRange) -> str:
     """A range as text, for example `under /config/`. A single key is shown as it is."""
-    return range_words(span.start, span.end)
+    return describe_range(span)
 
 
 @register.filter
@@ -38,7 +39,7 @@ def range_warning(permission: Permission) -> str:
 
 
 @register.simple_tag
-def span_url(cluster: Cluster, view: str, span: Span, **names: str) -> str:
+def span_url(cluster: Cluster, view: str, span: KeyRange, **names: str) -> str:
     """Return the URL of a view with the range as query parameters."""
     return access_url(cluster, view, **names, **shape_fields(span))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 Text = str | bytes
@@ -18,6 +19,18 @@ class KeyRange:
 
     start: bytes
     end: bytes
+
+    @classmethod
+    def of(cls, key: bytes, range_end: bytes) -> KeyRange:
+        """Convert the `key` and `range_end` of a request or a permission. An empty key gives an
+        empty range, because servers reject such a request and ignore such a permission."""
+        if not key:
+            return cls(b"", b"")
+        return cls(key, range_end or after(key))
+
+    @property
+    def is_empty(self) -> bool:
+        return self.has_end and self.start >= self.end
 
     @property
     def is_everything(self) -> bool:
@@ -40,6 +53,30 @@ class KeyRange:
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.has_end or key < self.end)
+
+    def intersection(self, other: KeyRange) -> KeyRange:
+        """Return the keys that are in both ranges. The result may be empty."""
+        ends = [keys.end for keys in (self, other) if keys.has_end]
+        return KeyRange(max(self.start, other.start), min(ends, default=FROM_NUL))
+
+    def overlaps(self, other: KeyRange) -> bool:
+        return not self.intersection(other).is_empty
+
+    def covers(self, other: KeyRange) -> bool:
+        return self.intersection(other) == other
+
+
+def union(ranges: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
+    """Sort ranges, and merge those that overlap or touch, as a server's permission check does
+    (spec/auth.md §4)."""
+    merged: list[KeyRange] = []
+    for keys in sorted((keys for keys in ranges if not keys.is_empty), key=lambda keys: keys.start):
+        last = merged[-1] if merged else None
+        if last is None or (last.has_end and last.end < keys.start):
+            merged.append(keys)
+        elif not last.covers(keys):
+            merged[-1] = KeyRange(last.start, keys.end)
+    return tuple(merged)
 
 
 def prefix_range(prefix: bytes) -> KeyRange:

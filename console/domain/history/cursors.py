@@ -45,22 +45,17 @@ class Position:
         return max((cursor.revision for cursor in self.cursors), default=1) - 1
 
 
-def union(ranges: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
-    """Merge overlapping ranges and sort them, so that no event is shown twice."""
+def merge_overlapping(ranges: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
+    """Merge overlapping ranges and sort them, so that no event is shown twice. Ranges that only
+    touch stay separate, because the user may be allowed to watch only one of them."""
     merged: list[KeyRange] = []
     for keys in sorted(ranges, key=lambda item: item.start):
         last = merged[-1] if merged else None
-        if last is None or not overlap(last, keys):
+        if last is None or not last.overlaps(keys):
             merged.append(keys)
-        elif last.has_end and (not keys.has_end or keys.end > last.end):
+        elif not last.covers(keys):
             merged[-1] = KeyRange(last.start, keys.end)
     return tuple(merged)
-
-
-def overlap(first: KeyRange, second: KeyRange) -> bool:
-    is_first_before = first.has_end and first.end <= second.start
-    is_second_before = second.has_end and second.end <= first.start
-    return not (is_first_before or is_second_before)
 
 
 def pack(position: Position) -> str:

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
 
-from console.domain.users.spans import SHAPES, Span, earlier, shape_of, span_of, union
+from console.domain.users.shapes import SHAPES, shape_of
+from kvserver.client.key_ranges import KeyRange, prefix_range, union
 
 ROOT = "root"
 """The name of the user and of the role that may do everything."""
@@ -37,8 +38,8 @@ class Permission:
     range_end: bytes
 
     @cached_property
-    def span(self) -> Span:
-        return span_of(self.key, self.range_end)
+    def span(self) -> KeyRange:
+        return KeyRange.of(self.key, self.range_end)
 
     @property
     def kind_words(self) -> str:
@@ -46,7 +47,7 @@ class Permission:
 
     @property
     def shape_words(self) -> str:
-        return SHAPES[shape_of(self.key, self.range_end)]
+        return "no key" if self.span.is_empty else SHAPES[shape_of(self.key, self.range_end)]
 
     @property
     def rights(self) -> tuple[str, ...]:
@@ -136,7 +137,7 @@ class Piece:
     If it is None, `wrong_kind_grants` lists the permissions on these keys that have the wrong kind,
     such as read instead of write."""
 
-    span: Span
+    span: KeyRange
     grant: Grant | None
     wrong_kind_grants: tuple[Grant, ...] = ()
 
@@ -147,26 +148,22 @@ class Decision:
     part."""
 
     right: str
-    span: Span
+    span: KeyRange
     is_allowed: bool
     is_root: bool = False
     pieces: tuple[Piece, ...] = ()
 
     @property
-    def missing(self) -> tuple[Span, ...]:
+    def missing(self) -> tuple[KeyRange, ...]:
         return union(piece.span for piece in self.pieces if piece.grant is None)
 
     @property
-    def first_missing(self) -> Span | None:
+    def first_missing(self) -> KeyRange | None:
         """Return the first part of the requested key range that no permission covers, or None."""
         return next(iter(self.missing), None)
 
-    @property
-    def is_partly_allowed(self) -> bool:
-        return not self.is_allowed and any(piece.grant for piece in self.pieces)
 
-
-def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
+def decide(roles: Sequence[EtcdRole], right: str, span: KeyRange) -> Decision:
     """Decide whether `roles` give `right` (read or write) on the whole key range `span`."""
     if any(role.is_root for role in roles):
         return Decision(right, span, True, is_root=True)
@@ -182,7 +179,7 @@ def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
     return Decision(right, span, all(piece.grant for piece in pieces), False, pieces)
 
 
-def _grants_on(span: Span, roles: Sequence[EtcdRole]) -> tuple[Grant, ...]:
+def _grants_on(span: KeyRange, roles: Sequence[EtcdRole]) -> tuple[Grant, ...]:
     """Return the permissions of `roles` that include at least one key of the range `span`."""
     return tuple(
         Grant(role.name, permission)
@@ -192,51 +189,46 @@ def _grants_on(span: Span, roles: Sequence[EtcdRole]) -> tuple[Grant, ...]:
     )
 
 
-def _overlapping_grants(span: Span, grants: Sequence[Grant]) -> tuple[Grant, ...]:
+def _overlapping_grants(span: KeyRange, grants: Sequence[Grant]) -> tuple[Grant, ...]:
     return tuple(grant for grant in grants if grant.permission.span.overlaps(span))
 
 
-def _cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
+def _cut(span: KeyRange, grants: Sequence[Grant]) -> Iterator[Piece]:
     """Split the key range `span` into consecutive pieces, each covered by one grant or by none. All
     `grants` must overlap it. Of several grants, a piece gets the one that ends last."""
     ahead = deque(sorted(grants, key=lambda grant: grant.permission.span.start))
-    at = span.start
-    while not Span(at, span.end).is_empty:
+    rest = span
+    while not rest.is_empty:
         begun = []
-        while ahead and ahead[0].permission.span.start <= at:
+        while ahead and ahead[0].permission.span.start <= rest.start:
             begun.append(ahead.popleft())
-        best = _grant_ending_last(at, begun)
+        best = _grant_ending_last(rest.start, begun)
         if best is not None:
-            end = earlier(best.permission.span.end, span.end)
+            piece = rest.intersection(best.permission.span)
+        elif ahead:  # the uncovered piece ends where the next grant begins
+            piece = KeyRange(rest.start, ahead[0].permission.span.start)
         else:
-            # The uncovered piece ends where the next grant begins.
-            end = ahead[0].permission.span.start if ahead else span.end
-        yield Piece(Span(at, end), best)
-        if end is None:
+            piece = rest
+        yield Piece(piece, best)
+        if not piece.has_end:
             return
-        at = end
+        rest = KeyRange(piece.end, span.end)
 
 
 def _grant_ending_last(at: bytes, grants: Iterable[Grant]) -> Grant | None:
     """Return the grant that covers the key `at` and ends last, or None if no grant covers the
     key."""
-    best: Grant | None = None
-    for grant in grants:
-        span = grant.permission.span
-        if at not in span:
-            continue
-        if span.end is None:
-            return grant
-        best_end = best.permission.span.end if best else None
-        if best_end is None or span.end > best_end:
-            best = grant
-    return best
+    return max(
+        (grant for grant in grants if at in grant.permission.span),
+        key=lambda grant: (not grant.permission.span.has_end, grant.permission.span.end),
+        default=None,
+    )
 
 
-def readable(roles: Sequence[EtcdRole]) -> tuple[Span, ...]:
+def readable(roles: Sequence[EtcdRole]) -> tuple[KeyRange, ...]:
     """Return the key ranges that `roles` may read, merged where they touch or overlap."""
     if any(role.is_root for role in roles):
-        return (Span(b"", None),)
+        return (prefix_range(b""),)
     return union(
         permission.span
         for role in roles
@@ -273,7 +265,7 @@ class RangeAccess:
         return self.is_root or bool(self.grants)
 
 
-def range_access(name: str, roles: Sequence[EtcdRole], span: Span) -> RangeAccess:
+def range_access(name: str, roles: Sequence[EtcdRole], span: KeyRange) -> RangeAccess:
     """Return the access to the key range `span` that `roles` give the user or role `name`."""
     if any(role.is_root for role in roles):
         return RangeAccess(name, Coverage.ALL, Coverage.ALL, is_root=True)
@@ -281,7 +273,7 @@ def range_access(name: str, roles: Sequence[EtcdRole], span: Span) -> RangeAcces
     return RangeAccess(name, _coverage(grants, READ, span), _coverage(grants, WRITE, span), grants)
 
 
-def _coverage(grants: Sequence[Grant], right: str, span: Span) -> Coverage:
+def _coverage(grants: Sequence[Grant], right: str, span: KeyRange) -> Coverage:
     granted = union(grant.permission.span for grant in grants if right in grant.permission.rights)
     if not granted:
         return Coverage.NONE
@@ -289,7 +281,7 @@ def _coverage(grants: Sequence[Grant], right: str, span: Span) -> Coverage:
 
 
 def principals_with_access(
-    directory: Directory, span: Span
+    directory: Directory, span: KeyRange
 ) -> tuple[tuple[RangeAccess, ...], tuple[RangeAccess, ...]]:
     """Return the users and the roles that may read or write at least one key in the range
     `span`."""

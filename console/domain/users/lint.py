@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from console.domain.byte_text import show
+from console.domain.paging import EVERYTHING
 from console.domain.users.directory import (
     ROOT,
     WRITE,
@@ -15,12 +16,11 @@ from console.domain.users.directory import (
     decide,
     readable,
 )
-from console.domain.users.spans import Span, shape_of
-from kvserver.client.key_ranges import FROM_NUL, prefix_end
+from console.domain.users.shapes import shape_of
+from kvserver.client.key_ranges import prefix_end
 
 SEPARATORS = b"/:.-_|#"
 GUESTS = {"guest", "anonymous", "nobody", "public", "everyone", "default"}
-EVERYTHING = Span(FROM_NUL, None)
 
 DANGER = "danger"
 WARN = "warn"
@@ -73,7 +73,9 @@ def unusual_range(permission: Permission) -> tuple[str, str, str, str] | None:
         return (
             "no-range",
             DANGER,
-            f"The end {show(end)} isn't after the start {show(key)}, so it allows nothing.",
+            f"The end {show(end)} isn't after the start {show(key)}, so it allows nothing."
+            if key
+            else "The first key is empty, so it allows nothing.",
             "Revoke it and grant the intended range. Newer servers reject such bounds.",
         )
     if shape == "prefix" and key[-1:].isalnum():
@@ -144,7 +146,7 @@ def _role_findings(directory: Directory) -> Iterator[Finding]:
     for role in directory.roles:
         name = show(role.name.encode())
         if role.is_root:
-            if role.permissions and any(item.key for item in role.permissions):
+            if role.permissions:
                 what = "The root role has full access, so its permissions have no effect."
                 yield Finding("root-permissions", NOTE, what, "Revoke them.", role=role.name)
             continue

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from console.domain.users.directory import READ, WRITE, Decision, EtcdRole, decide
-from console.domain.users.spans import Span, span_of
+from kvserver.client.key_ranges import KeyRange, one_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +17,7 @@ class Requirement:
     """A permission that a request needs on a key range. `why` names the operation that needs it."""
 
     right: str
-    span: Span
+    span: KeyRange
     why: str
 
 
@@ -57,7 +57,7 @@ def checks_whole_watch(version: str) -> bool:
 
 def requirements_of(
     verb: str,
-    span: Span,
+    span: KeyRange,
     *,
     sees_previous: bool = False,
     lease_keys: Iterable[bytes] = (),
@@ -68,15 +68,15 @@ def requirements_of(
     `sees_previous` means that the request sets prev_kv. `lease_keys` are the keys already attached
     to the request's lease, which must be writable too (spec/auth.md §3, KV.Put). `watches_whole`
     means that the server checks the whole range of an open-ended watch."""
-    if verb == "watch" and span.end is None and not watches_whole:
+    if verb == "watch" and not span.has_end and not watches_whole:
         why = "an open-ended watch, for which this version checks only the first key"
-        return [Requirement(READ, span_of(span.start, b""), why)]
+        return [Requirement(READ, one_key(span.start), why)]
     requirements = [Requirement(VERBS[verb].right, span, VERBS[verb].why)]
     if sees_previous and VERBS[verb].right == WRITE:
         requirements.append(Requirement(READ, span, "the previous value (prev_kv)"))
     if verb == "attach":
         why = "a key already attached to the lease"
-        requirements += [Requirement(WRITE, span_of(key, b""), why) for key in lease_keys]
+        requirements += [Requirement(WRITE, one_key(key), why) for key in lease_keys]
     return requirements
 
 

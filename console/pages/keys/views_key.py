@@ -14,7 +14,6 @@ from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import Key
 from console.domain.roles import Role
-from console.domain.users.spans import span_of
 from console.domain.values.decoders import Decoder, editable_text, fitting, why_not_editable
 from console.models import VisitedKey
 from console.monitoring.authors import changes_of
@@ -26,6 +25,7 @@ from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import key_of, key_url, list_url
 from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
+from kvserver.client.key_ranges import one_key
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -55,7 +55,7 @@ def key(request: ConsoleRequest) -> HttpResponse:
             name, view_options.revision, consistency=view_options.consistency
         ),
     }
-    page |= write_limits(request, span_of(name, b""))
+    page |= write_limits(request, one_key(name))
     is_automatic_refresh = bool(request.headers.get("X-Refresh"))
     if stored is None:
         status = 200 if is_automatic_refresh else 404

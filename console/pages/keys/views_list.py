@@ -20,7 +20,6 @@ from console.domain.keys.view_options import PLAIN, SEPARATOR, ViewOptions
 from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
 from console.domain.records import Listing
 from console.domain.roles import Role
-from console.domain.users.spans import span_of
 from console.models import GettingStarted
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
@@ -112,7 +111,7 @@ def _prefix_context(
             prefix, PAGE_KEYS, page.revision, consistency=view_options.consistency
         ),
     }
-    context |= write_limits(request, span_of(page.range.start, page.range.end))
+    context |= write_limits(request, page.range)
     if prefix and request.role >= Role.OPERATOR:
         context["access_url"] = page_url(cluster, "permissions", shape="prefix", key=show(prefix))
     return context

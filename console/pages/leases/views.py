@@ -19,7 +19,6 @@ from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied
 from console.domain.records import LeaseTime
 from console.domain.roles import Role
-from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow, write_limits
@@ -28,6 +27,7 @@ from console.web.forms import DurationField, Form, LeaseField
 from console.web.key_urls import InvalidInput, bytes_of, lease_id, number_of
 from console.web.layout import is_dialog, page_context, pager
 from kvserver.admin.locks import TooManyLeases
+from kvserver.client.key_ranges import one_key
 
 PAGE_LEASES = 100
 KEYS_SHOWN = 200
@@ -73,7 +73,7 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
         context, lease_time = _read_lease(request, numeric_id)
     command = etcdctl_for(request.cluster).line("lease timetolive", numeric_id, keys=True)
     if key := next((key for key in lease_time.keys if key not in request.writable), None):
-        context |= write_limits(request, span_of(key, b""))
+        context |= write_limits(request, one_key(key))
     status = 404 if lease_time.is_gone else 200
     return render(
         request, "leases/lease.html", page | context | {"command": command}, status=status

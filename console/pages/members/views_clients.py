@@ -19,7 +19,7 @@ from console.cluster_api.connected_clients import (
     disconnect,
     missing_members,
 )
-from console.domain.byte_text import range_words
+from console.domain.byte_text import describe_range
 from console.domain.roles import Role
 from console.pages.members import forms
 from console.web.access import ConsoleRequest, WriteRequest, allow
@@ -27,7 +27,7 @@ from console.web.errors import attempt, plain
 from console.web.key_urls import query_url
 from console.web.layout import page_context
 from kvserver.admin.health.facts import Member
-from kvserver.client.key_ranges import after
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
 
 COUNT_SECONDS = 3
 """How long requests are counted to find the busiest keys."""
@@ -74,10 +74,7 @@ def clients(request: ConsoleRequest) -> HttpResponse:
 
 
 def _range_words(key: bytes, end: bytes) -> str:
-    """Describe a range. An empty `end` means one key, and a zero byte means all keys from `key`."""
-    if end == b"\0":
-        return range_words(key, None)
-    return range_words(key, end or after(key))
+    return describe_range(KeyRange.of(key or FROM_NUL, end))  # a watch accepts an empty key
 
 
 @allow(Role.OPERATOR)

@@ -13,10 +13,10 @@ from django.shortcuts import render
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, auth
 from console.cluster_api.identity import connection_user
-from console.domain.byte_text import range_words, show
+from console.domain.byte_text import describe_range, show
 from console.domain.roles import Role
 from console.domain.users.directory import Permission, principals_with_access
-from console.domain.users.spans import SHAPES, Span, bounds, span_of
+from console.domain.users.shapes import SHAPES, bounds
 from console.equivalents.etcdctl import Etcdctl
 from console.models import Cluster
 from console.monitoring.sampler import sampler
@@ -26,6 +26,7 @@ from console.web.errors import cluster_error, plain, sentence
 from console.web.forms import Form, KeyField, ParsedField
 from console.web.key_urls import InvalidInput, bytes_of, page_url
 from console.web.layout import page_context
+from kvserver.client.key_ranges import KeyRange
 
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # the limit of bcrypt (spec/auth.md §1)
@@ -174,8 +175,8 @@ class RangeForm(Form):
     bounds = (b"", b"")
 
     @property
-    def span(self) -> Span:
-        return span_of(*self.bounds)
+    def span(self) -> KeyRange:
+        return KeyRange.of(*self.bounds)
 
     def clean(self) -> None:
         values = self.cleaned_data
@@ -200,10 +201,10 @@ def ctl(request: ConsoleRequest) -> Etcdctl:
 
 
 def bounds_text(permission: Permission) -> str:
-    return range_words(permission.span.start, permission.span.end)
+    return describe_range(permission.span)
 
 
-def range_access_context(request: ConsoleRequest, span: Span) -> dict[str, Any]:
+def range_access_context(request: ConsoleRequest, span: KeyRange) -> dict[str, Any]:
     """Return the template context with the users and roles that can access any key in `span`."""
     reading = reading_of(request)
     is_enabled = auth.is_enabled(request.reader)

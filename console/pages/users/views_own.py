@@ -10,11 +10,11 @@ from console.cluster_api.own_access import own_access as access_of
 from console.cluster_api.own_access import recent_access
 from console.domain.roles import Role
 from console.domain.users.directory import range_access, ranges_by_right
-from console.domain.users.spans import span_of
 from console.pages.keys.context import key_tab_context
 from console.pages.users.forms import ctl, range_access_context, users_context, with_error_pages
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import key_of
+from kvserver.client.key_ranges import one_key
 
 
 @allow(Role.VIEWER)
@@ -44,7 +44,7 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     """Show whether the current etcd user can access a key. Operators who may list etcd's users also
     see which other users can."""
     key = key_of(request)
-    span = span_of(key, b"")
+    span = one_key(key)
     access = access_of(request.reader)
     context = users_context(request, "own_access") | key_tab_context(request, key, "access")
     context |= {

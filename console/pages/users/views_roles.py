@@ -16,7 +16,7 @@ from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, ROOT, EtcdRole, Permission
 from console.domain.users.lint import unusual_range
-from console.domain.users.spans import SHAPES
+from console.domain.users.shapes import SHAPES
 from console.pages.users import by_name, steps
 from console.pages.users.by_name import ROLE
 from console.pages.users.forms import (

@@ -21,7 +21,7 @@ from console.cluster_api.own_access import count_keys
 from console.cluster_api.personal_credentials import sealed
 from console.domain.roles import Role
 from console.domain.users.directory import ROOT, EtcdRole, Permission
-from console.domain.users.spans import bounds
+from console.domain.users.shapes import bounds
 from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
 from console.pages.users.forms import (

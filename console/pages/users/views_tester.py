@@ -27,7 +27,6 @@ from console.domain.users.required_permissions import (
     requirements_of,
     sufficient_roles,
 )
-from console.domain.users.spans import Span
 from console.monitoring.sampler import sampler
 from console.pages.users.forms import (
     NameField,
@@ -40,6 +39,7 @@ from console.pages.users.forms import (
 from console.pages.users.reading import reading_of
 from console.web.access import ConsoleRequest, allow
 from console.web.forms import CodeInput, LeaseField
+from kvserver.client.key_ranges import KeyRange
 
 
 class TesterForm(RangeForm):
@@ -105,12 +105,12 @@ def _test_request(request: ConsoleRequest, form: TesterForm) -> dict[str, Any]:
     }
 
 
-def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
+def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: KeyRange) -> list[str]:
     """Return the etcd versions in the cluster that would check this request incorrectly.
 
     For a watch on a range without an end, these versions check only the permission on the first
     key. For any other request, the list is empty."""
-    if verb != "watch" or span.end is not None:
+    if verb != "watch" or span.has_end:
         return []
     rows = sampler.poll(request.cluster).health.rows
     versions = {row.member.status.version for row in rows if row.member.status}
@@ -135,7 +135,7 @@ def _answer_context(
     return context
 
 
-def _missing_permissions(answer: RequestDecision) -> list[tuple[str, Span]]:
+def _missing_permissions(answer: RequestDecision) -> list[tuple[str, KeyRange]]:
     """Return the permission type and the first uncovered range for each unmet requirement."""
     return [
         (requirement.right, decision.first_missing)

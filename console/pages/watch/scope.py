@@ -21,7 +21,7 @@ from django.http import QueryDict
 
 from console.cluster_api import Reader
 from console.domain.byte_text import show
-from console.domain.history.cursors import union
+from console.domain.history.cursors import merge_overlapping
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.web.change_filter import ChangeFilter
@@ -66,7 +66,7 @@ class Scope:
     @property
     def wanted(self) -> tuple[KeyRange, ...]:
         """The requested ranges, merged so that they don't overlap."""
-        return union(self.requested or (EVERYTHING,))
+        return merge_overlapping(self.requested or (EVERYTHING,))
 
     @property
     def ranges(self) -> tuple[KeyRange, ...]:

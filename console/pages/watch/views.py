@@ -18,7 +18,6 @@ from console.cluster_api.timeline import windows
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
-from console.domain.users.spans import span_of
 from console.monitoring.authors import AuthorFilter
 from console.pages.watch.context import export_url, history_url, listed_ranges, row_context
 from console.pages.watch.scope import KINDS, RANGES_MAX, Scope, label, pairs_of, scope_of
@@ -88,7 +87,7 @@ def _events_context(
     newest, compacted = request.reader.retained(ranges[0])
     recent = request.reader.recent_start(newest, compacted)
     first = max(recent, compacted + 1, newest - PAGE_REVISIONS + 1)
-    reader = LimitedReader(cluster, [span_of(keys.start, keys.end) for keys in ranges])
+    reader = LimitedReader(cluster, ranges)
     parts = windows(reader, EVERYTHING, first=first, last=newest, size=0, shows=scope.wants)
     by_author = AuthorFilter(cluster, scope.change_filter.author)
     rows, _ = read_page(reader, (part.entries for part in parts), scope.change_filter, by_author)

@@ -78,12 +78,10 @@ def test_lint_reports_roles_that_are_empty_unused_named_guest_or_cover_all_keys(
 
 
 def test_permissions_of_the_root_role_are_reported_as_having_no_effect() -> None:
-    # Newer servers list one permission with an empty key (spec/auth.md §3 "Role name root").
     users = (ROOT_USER,)
     granted = EtcdRole("root", (permission(b"/a", b""),))
-    listed = EtcdRole("root", (permission(b"", b"\x00", "readwrite"),))
     assert rules(Directory(users, (granted,))) == {"root-permissions"}
-    assert rules(Directory(users, (listed,))) == set()
+    assert rules(Directory(users, (EtcdRole("root"),))) == set()
 
 
 def test_lint_reports_a_missing_root_user_and_users_with_no_roles_or_redundant_roles() -> None:

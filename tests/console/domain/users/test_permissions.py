@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from console.domain.byte_text import describe_range
 from console.domain.users.directory import (
     READ,
     RIGHTS,
@@ -30,15 +31,9 @@ from console.domain.users.required_permissions import (
     requirements_of,
     sufficient_roles,
 )
-from console.domain.users.spans import (
-    Span,
-    bounds,
-    request_range,
-    shape_fields,
-    shape_of,
-    span_of,
-    union,
-)
+from console.domain.users.shapes import bounds, shape_fields, shape_of
+from kvserver.admin.permissions import Writable
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range, union
 from tests.support.access.model import AuthModel
 
 NO_DEADLINE = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -98,13 +93,13 @@ def distinct(held: list[EtcdRole]) -> list[EtcdRole]:
 def test_permission_decisions_match_the_reference_model(held, wire, right: str) -> None:
     held = distinct(held)
     expected = model_of(held).may("u", right == WRITE, *wire)
-    assert decide(held, right, span_of(*wire)).is_allowed == expected
+    assert decide(held, right, KeyRange.of(*wire)).is_allowed == expected
 
 
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_allowed_and_denied_subranges_cover_the_requested_range(held, wire, right: str) -> None:
-    span = span_of(*wire)
+    span = KeyRange.of(*wire)
     decision = decide(held, right, span)
     at: bytes | None = span.start
     for piece in decision.pieces:
@@ -124,38 +119,38 @@ def test_allowed_and_denied_subranges_cover_the_requested_range(held, wire, righ
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_granting_the_missing_ranges_allows_the_request(held, wire, right: str) -> None:
-    decision = decide(held, right, span_of(*wire))
-    added = [Permission(right, *request_range(span)) for span in decision.missing]
-    assert decide([*held, EtcdRole("mend", tuple(added))], right, span_of(*wire)).is_allowed
+    decision = decide(held, right, KeyRange.of(*wire))
+    added = [Permission(right, span.start, span.range_end) for span in decision.missing]
+    assert decide([*held, EtcdRole("mend", tuple(added))], right, KeyRange.of(*wire)).is_allowed
 
 
 @NO_DEADLINE
 @given(roles, wires())
 def test_readable_ranges_contain_exactly_the_readable_keys(held, wire) -> None:
-    span = span_of(*wire)
+    span = KeyRange.of(*wire)
     roots = readable(held)
     assert decide(held, READ, span).is_allowed == any(root.covers(span) for root in roots)
     for item, following in pairwise(roots):
-        assert item.end is not None
+        assert item.has_end
         assert item.end < following.start
 
 
 @NO_DEADLINE
 @given(st.lists(wires(), max_size=6), keys)
 def test_merging_key_ranges_neither_adds_nor_loses_keys(several, key: bytes) -> None:
-    spans = [span_of(*wire) for wire in several]
+    spans = [KeyRange.of(*wire) for wire in several]
     assert any(key in span for span in union(spans)) == any(key in span for span in spans)
 
 
 @NO_DEADLINE
 @given(wires())
 def test_range_converted_to_form_fields_and_back_has_the_same_keys(wire) -> None:
-    span = span_of(*wire)
-    assert span_of(*request_range(span)) == span
+    span = KeyRange.of(*wire)
+    assert KeyRange.of(span.start, span.range_end) == span
     fields = shape_fields(span)
     again = bounds(fields["shape"], fields.get("key", b""), fields.get("end", b""))
     if fields["shape"] != "all":
-        assert span_of(*again) == span
+        assert KeyRange.of(*again) == span
 
 
 @pytest.mark.parametrize(
@@ -199,30 +194,29 @@ def role(name: str, *grants: tuple[str, bytes, bytes]) -> EtcdRole:
 
 def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> None:
     item, other = role("one", ("read", b"a", b"c")), role("other", ("read", b"c", b"e"))
-    decision = decide([item, other], READ, Span(b"a", b"e"))  # spec/auth.md case 6
+    decision = decide([item, other], READ, KeyRange(b"a", b"e"))  # spec/auth.md case 6
     assert [piece.grant and piece.grant.role for piece in decision.pieces] == ["one", "other"]
-    gap = decide([item, role("other", ("read", b"d", b"e"))], READ, Span(b"a", b"e"))
+    gap = decide([item, role("other", ("read", b"d", b"e"))], READ, KeyRange(b"a", b"e"))
     assert not gap.is_allowed
-    assert gap.is_partly_allowed
-    assert gap.first_missing == Span(b"c", b"d")
+    assert gap.first_missing == KeyRange(b"c", b"d")
 
 
 def test_decision_cites_the_permission_with_the_highest_range_end_when_several_overlap() -> None:
     held = [role("near", ("read", b"a", b"c")), role("far", ("read", b"a", b"e"))]
-    decision = decide(held, READ, Span(b"b", b"d"))
+    decision = decide(held, READ, KeyRange(b"b", b"d"))
     assert [(piece.span, piece.grant and piece.grant.role) for piece in decision.pieces] == [
-        (Span(b"b", b"d"), "far")
+        (KeyRange(b"b", b"d"), "far")
     ]
 
 
 def test_denied_read_mentions_a_write_only_permission_on_the_same_keys() -> None:
     held = [role("w", ("write", b"k", b""))]
-    decision = decide(held, READ, span_of(b"k", b""))
+    decision = decide(held, READ, one_key(b"k"))
     assert not decision.is_allowed
     assert [[grant.role for grant in piece.wrong_kind_grants] for piece in decision.pieces] == [
         ["w"]
     ]
-    wide = decide([*held, role("r", ("read", b"m", b""))], READ, Span(b"k", b"n"))
+    wide = decide([*held, role("r", ("read", b"m", b""))], READ, KeyRange(b"k", b"n"))
     assert [[grant.role for grant in piece.wrong_kind_grants] for piece in wide.pieces] == [
         ["w"],
         [],
@@ -231,15 +225,15 @@ def test_denied_read_mentions_a_write_only_permission_on_the_same_keys() -> None
 
 
 def test_root_may_do_everything_without_a_permission() -> None:
-    decision = decide([EtcdRole("root")], WRITE, Span(b"\x00", None))
+    decision = decide([EtcdRole("root")], WRITE, KeyRange(b"\x00", FROM_NUL))
     assert decision.is_allowed
     assert decision.is_root
-    assert readable([EtcdRole("root")]) == (Span(b"", None),)
+    assert readable([EtcdRole("root")]) == (prefix_range(b""),)
 
 
 def test_request_with_prev_kv_requires_read_permission() -> None:
     held = [role("w", ("write", b"k", b""))]
-    span = span_of(b"k", b"")  # spec/auth.md case 7
+    span = one_key(b"k")  # spec/auth.md case 7
     assert evaluate(held, requirements_of("put", span)).is_allowed
     assert not evaluate(held, requirements_of("put", span, sees_previous=True)).is_allowed
     assert not evaluate(held, requirements_of("delete", span, sees_previous=True)).is_allowed
@@ -247,17 +241,19 @@ def test_request_with_prev_kv_requires_read_permission() -> None:
 
 def test_attaching_a_lease_requires_write_permission_on_its_keys() -> None:
     held = [role("w", ("write", b"mine", b""))]
-    span = span_of(b"mine", b"")  # spec/auth.md case 10
+    span = one_key(b"mine")  # spec/auth.md case 10
     assert evaluate(held, requirements_of("attach", span, lease_keys=[b"mine"])).is_allowed
     answer = evaluate(held, requirements_of("attach", span, lease_keys=[b"mine", b"theirs"]))
     refused = [requirement for requirement, decision in answer.parts if not decision.is_allowed]
-    assert [requirement.span for requirement in refused] == [span_of(b"theirs", b"")]
+    assert [requirement.span for requirement in refused] == [one_key(b"theirs")]
 
 
 def test_roles_that_would_allow_a_denied_request_are_suggested() -> None:
     held = [role("one", ("read", b"a", b"c"))]
     others = [role("right", ("read", b"c", b"e")), role("wrong", ("write", b"c", b"e"))]
-    assert sufficient_roles(held, others, requirements_of("read", Span(b"a", b"e"))) == ("right",)
+    assert sufficient_roles(held, others, requirements_of("read", KeyRange(b"a", b"e"))) == (
+        "right",
+    )
 
 
 def test_access_query_returns_the_users_who_can_access_a_key_range() -> None:
@@ -274,14 +270,14 @@ def test_access_query_returns_the_users_who_can_access_a_key_range() -> None:
             role("elsewhere", ("readwrite", b"/other", b"")),
         ),
     )
-    users, roles = principals_with_access(directory, span_of(b"/app/x", b""))
+    users, roles = principals_with_access(directory, one_key(b"/app/x"))
     assert [(item.name, item.reads, item.writes) for item in users] == [
         ("root", Coverage.ALL, Coverage.ALL),
         ("rita", Coverage.ALL, Coverage.NONE),
         ("wolf", Coverage.ALL, Coverage.ALL),
     ]
     assert [item.name for item in roles] == ["reader", "writer"]
-    users, _ = principals_with_access(directory, Span(b"/app/", b"/app0"))
+    users, _ = principals_with_access(directory, KeyRange(b"/app/", b"/app0"))
     [wolf] = [item for item in users if item.name == "wolf"]
     assert wolf.writes is Coverage.PART
 
@@ -298,6 +294,15 @@ def test_permission_for_an_open_ended_watch_depends_on_the_etcd_version(
 ) -> None:
     # spec/watch.md A2
     assert checks_whole_watch(version) == checks_range
-    span = Span(b"a", None)
+    span = KeyRange(b"a", FROM_NUL)
     [requirement] = requirements_of("watch", span, watches_whole=checks_range)
-    assert requirement.span == (span if checks_range else span_of(b"a", b""))
+    assert requirement.span == (span if checks_range else one_key(b"a"))
+
+
+@pytest.mark.parametrize("range_end", [b"", b"\0", b"z"])
+def test_permission_with_an_empty_key_allows_nothing(range_end: bytes) -> None:
+    held = [role("old", ("readwrite", b"", range_end))]
+    [permission] = held[0].permissions
+    assert not decide(held, READ, one_key(b"a")).is_allowed
+    assert b"a" not in Writable.of([(permission.kind, permission.span)])
+    assert describe_range(permission.span) == "no keys"

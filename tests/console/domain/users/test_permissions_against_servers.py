@@ -19,9 +19,9 @@ from console.domain.users.required_permissions import (
     evaluate,
     requirements_of,
 )
-from console.domain.users.spans import Span, span_of
 from console.models import Cluster
 from kvserver.client import CallFailed, Client, ClientConfig
+from kvserver.client.key_ranges import KeyRange, one_key
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
@@ -174,7 +174,7 @@ class RandomRequest:
         key, end = self.test_data.wire()
         request = rpc_pb2.RangeRequest(key=key, range_end=end, limit=1)
         allowed = is_allowed(lambda: self.client.read(lambda s: s.kv.Range, request, 10))
-        return requirements_of("read", span_of(key, end)), allowed
+        return requirements_of("read", KeyRange.of(key, end)), allowed
 
     def put(self, lease: int = 0) -> tuple[list[Requirement], bool]:
         key, sees = self.test_data.key(), self.rng.random() < 0.3
@@ -182,7 +182,7 @@ class RandomRequest:
         allowed = is_allowed(lambda: self.client.write(lambda s: s.kv.Put, request, 10))
         attached = self.test_data.leases.get(lease, [])
         verb = "attach" if lease else "put"
-        wanted = requirements_of(verb, span_of(key, b""), sees_previous=sees, lease_keys=attached)
+        wanted = requirements_of(verb, one_key(key), sees_previous=sees, lease_keys=attached)
         if allowed:
             self._moved(key, lease)
         return wanted, allowed
@@ -202,18 +202,18 @@ class RandomRequest:
         (key, end), sees = self.test_data.wire(), self.rng.random() < 0.3
         request = rpc_pb2.DeleteRangeRequest(key=key, range_end=end, prev_kv=sees)
         allowed = is_allowed(lambda: self.client.write(lambda s: s.kv.DeleteRange, request, 10))
-        span = span_of(key, end)
+        span = KeyRange.of(key, end)
         if allowed:
             self._deleted(span)
         return requirements_of("delete", span, sees_previous=sees), allowed
 
-    def _deleted(self, span: Span) -> None:
+    def _deleted(self, span: KeyRange) -> None:
         for attached in self.test_data.leases.values():
             attached[:] = [key for key in attached if key not in span]
 
     def watch(self) -> tuple[list[Requirement], bool]:
         key, end = self.test_data.wire()
-        span, checks_range = span_of(key, end), self.test_data.watches_whole
+        span, checks_range = KeyRange.of(key, end), self.test_data.watches_whole
         return requirements_of("watch", span, watches_whole=checks_range), watch(
             self.client, key, end
         )

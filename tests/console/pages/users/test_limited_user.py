@@ -15,7 +15,6 @@ from django.urls import reverse
 from console.cluster_api import NoLeader, Reader, own_access
 from console.cluster_api.events import Scan
 from console.domain.roles import Role
-from console.domain.users.spans import span_of
 from console.encryption import encrypt
 from console.jobs import runner
 from console.models import Cluster, Job
@@ -23,7 +22,7 @@ from console.monitoring.sampler import sampler
 from console.pages.watch.scope import RANGES_MAX
 from kvserver.admin.batches import OPS_MAX
 from kvserver.client import Compacted
-from kvserver.client.key_ranges import prefix_end
+from kvserver.client.key_ranges import KeyRange, prefix_end
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import select, states, text_of, texts
 from tests.console.support.previews import apply, ask, effect, press, upload
@@ -86,7 +85,7 @@ def listed_keys(browser: Browser, address: str) -> list[bytes]:
 @pytest.mark.parametrize("shape", SHAPES)
 def test_keys_and_tree_have_exactly_the_readable_keys(team: Member, root: Store, shape) -> None:
     bea = team(*((READ, *bounds) for bounds in SHAPES[shape]))
-    readable = [key for key in KEYS if any(key in span_of(*bounds) for bounds in SHAPES[shape])]
+    readable = [key for key in KEYS if any(key in KeyRange.of(*bounds) for bounds in SHAPES[shape])]
     in_parent = [key for key in readable if key.startswith(b"/t/")]
     past = str(root.put_all(dict.fromkeys(KEYS, b"v")))
 

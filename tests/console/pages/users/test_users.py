@@ -11,10 +11,11 @@ from django.test import Client as Browser
 
 from console import encryption as secrets
 from console.cluster_api import Reader, auth
-from console.domain.byte_text import range_words
+from console.domain.byte_text import describe_range
 from console.domain.users.directory import Permission
 from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
+from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import rpc_pb2
 from tests.console.support.pages import (
     Page,
@@ -388,10 +389,13 @@ def test_permission_tester_shows_which_permissions_allow_a_request_and_which_are
     query = {"user": "amy", "verb": "read", "shape": "range", "key": "a", "end": "f"}
     result = admin.get(url("permissions", **query))
     assert not is_allowed(result)
-    assert (fact(result, "user"), fact(result, "range")) == ("amy", range_words(b"a", b"f"))
+    assert (fact(result, "user"), fact(result, "range")) == (
+        "amy",
+        describe_range(KeyRange(b"a", b"f")),
+    )
     assert texts(result, "[data-state=nearest-missing] :is(b, code)") == [
         "read",
-        range_words(b"c", b"d"),
+        describe_range(KeyRange(b"c", b"d")),
     ]
     assert texts(result, "[data-state=sufficient-roles] a") == ["gap"]
     assert "auth-off" in states(result)

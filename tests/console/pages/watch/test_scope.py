@@ -12,9 +12,8 @@ from console.domain.history.cursors import (
     Cursor,
     InvalidPosition,
     Position,
-    overlap,
+    merge_overlapping,
     pack,
-    union,
     unpack,
 )
 from console.domain.paging import EVERYTHING
@@ -80,9 +79,9 @@ def test_watched_ranges_and_filter_round_trip_through_the_url(requested: list[Ke
 
 @given(st.lists(RANGES, max_size=5), KEYS)
 def test_union_of_ranges_covers_each_key_exactly_once(ranges: list[KeyRange], key: bytes) -> None:
-    merged = union(ranges)
+    merged = merge_overlapping(ranges)
     assert sum(key in keys for keys in merged) == any(key in keys for keys in ranges)
-    assert not any(overlap(a, b) for n, a in enumerate(merged) for b in merged[:n])
+    assert not any(a.overlaps(b) for n, a in enumerate(merged) for b in merged[:n])
 
 
 @given(
