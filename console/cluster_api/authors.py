@@ -79,7 +79,7 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Adjacen
         return None
 
 
-def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
+def authors_if_quick(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
     """Return the author of each revision. The result is empty if the members don't record authors
     or don't respond quickly. That isn't an error, because pages also work without authors."""
     endpoints = clients.of(cluster).config.endpoints
@@ -91,7 +91,7 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
         return {}
 
 
-def all_recorded_authors(
+def authors_from_all_members(
     cluster: Cluster, health: Health, revisions: Iterable[int]
 ) -> AuthorLookup:
     """Ask every member that responded in `health` for the authors, and wait for each. Only the

@@ -20,7 +20,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.timezone import localdate, localtime, now
 
 from console.cluster_api import ClusterError, Reader
-from console.cluster_api.authors import RecordedAuthor, all_recorded_authors, recorded_authors
+from console.cluster_api.authors import RecordedAuthor, authors_from_all_members, authors_if_quick
 from console.domain.history.timeline import TimelineEntry
 from console.domain.keys.txn import TxnResult
 from console.domain.records import Event, Key
@@ -136,7 +136,7 @@ def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int
     by_revision = {_revision(item): item for item in shown}
     if not by_revision:
         return {}
-    changes = _members_changes(cluster, by_revision, recorded_authors(cluster, by_revision))
+    changes = _members_changes(cluster, by_revision, authors_if_quick(cluster, by_revision))
     with suppress(ClusterError):
         changes |= _accounts_changes(cluster, by_revision, changes)
     return changes
@@ -160,7 +160,7 @@ class AuthorFilter:
             return entries
         cluster = self._cluster
         shown: dict[int, Key | Event | int] = {entry.revision: entry.sample[0] for entry in entries}
-        lookup = all_recorded_authors(cluster, sampler.poll(cluster).health, shown)
+        lookup = authors_from_all_members(cluster, sampler.poll(cluster).health, shown)
         self.is_refused |= lookup.is_refused
         self.unanswered = sorted({*self.unanswered, *lookup.unanswered})
         changes = _members_changes(cluster, shown, lookup.authors)

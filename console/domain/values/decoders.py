@@ -25,7 +25,7 @@ from pygments.lexers import JsonLexer
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, uncompressed
+from kvserver.admin.kubernetes_objects.objects import MAGIC, try_decompress
 from kvserver.admin.kubernetes_objects.objects import decode as decode_object
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.values import message_pack
@@ -397,7 +397,7 @@ def searched_texts(
     """Yield the texts in which a search looks for a match: the stored value, and its displayed form
     without highlighting. `mask` is applied to the value, and to the content of a gzip or
     MessagePack value. `needles` has the `json_needle` of each searched text."""
-    value = mask(uncompressed(value))
+    value = mask(try_decompress(value))
     if is_text(value):
         yield value
         with suppress(RecursionError):
@@ -451,7 +451,7 @@ def fitting(value: bytes) -> list[Decoder]:
             decoder for decoder in DECODERS if decoder.name != "gzip" and decoder.fits(shown)
         )
         return [replace(best, decode=lambda _: replace(best.decode(shown), is_masked=True))]
-    plain = uncompressed(value)
+    plain = try_decompress(value)
     return [_applied_to(plain, decoder) for decoder in DECODERS if decoder.fits(plain)]
 
 

@@ -15,7 +15,7 @@ from console.domain.values.decoders import (
     visible,
 )
 from console.domain.values.masking import masked_pair
-from kvserver.admin.kubernetes_objects.objects import uncompressed
+from kvserver.admin.kubernetes_objects.objects import try_decompress
 from kvserver.admin.values.change_summary import summarize, unpacked_pair
 from kvserver.admin.values.line_diff import changes, hunks
 from kvserver.admin.values.value_check import is_json, is_text
@@ -165,7 +165,7 @@ def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
     old, new = masked_pair(*unpacked_pair(before, after))
     if not (_is_readable(old) and _is_readable(new)):
         return _compare_lines(_hex_dump(old), _hex_dump(new))
-    was_binary = any(value and not _is_readable(uncompressed(value)) for value in (before, after))
+    was_binary = any(value and not _is_readable(try_decompress(value)) for value in (before, after))
     if was_binary:
         diff = _compare_lines(_indented(old), _indented(new))
     else:

@@ -10,7 +10,7 @@ from console.domain.byte_text import show
 from console.domain.values.masking import masked_start
 from kvserver.admin.kubernetes_objects.compression import FRAME_MAGIC
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompressed
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
 
 PREVIEW_BYTES = 160
 SCANNED_BYTES = 512
@@ -43,7 +43,7 @@ class Summary:
 def summary_of(value: bytes, key: bytes = b"") -> Summary:
     """Describe a value in one line, with secrets masked. An extension of `key`, such as .yaml,
     helps to name the format."""
-    value = uncompressed(value)
+    value = try_decompress(value)
     if value.startswith(MAGIC):
         try:
             return Summary(_object(decode(value)))

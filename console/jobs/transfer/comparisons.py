@@ -23,7 +23,7 @@ from itertools import chain, groupby, islice
 from typing import TypeVar
 
 from console.cluster_api import Compacted, Denied, Reader
-from console.cluster_api.limited_reader import within_own_ranges
+from console.cluster_api.limited_reader import try_limit_to_readable
 from console.domain.byte_text import parse, show
 from console.domain.history.key_filter import KeyFilter
 from console.domain.paging import EVERYTHING
@@ -290,7 +290,7 @@ def before_revision(
 
     With `only_deleted`, only the revision's deletions are undone. The last three arguments are
     those of a `KeyFilter`; the keys that it hides are left out too."""
-    reader = within_own_ranges(reader)
+    reader = try_limit_to_readable(reader)
     keys = KeyRange(parse(start), parse(end))
     key_filter = KeyFilter(
         tuple(map(parse, hidden_keys)), tuple(map(parse, hidden_prefixes)), parse(text)

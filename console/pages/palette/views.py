@@ -15,7 +15,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.cluster_api import ClusterError, Denied, Reader, auth
-from console.cluster_api.limited_reader import within_own_ranges
+from console.cluster_api.limited_reader import try_limit_to_readable
 from console.cluster_api.personal_credentials import recall
 from console.domain.byte_text import show
 from console.domain.roles import Role
@@ -135,7 +135,7 @@ def _keys_starting_with(cluster: Cluster, prefix: bytes) -> list[Target]:
 
     Raises `ClusterError` if the read fails for a reason other than missing permissions."""
     try:
-        part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
+        part = try_limit_to_readable(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
     except Denied:
         return []
     targets = [

@@ -16,7 +16,7 @@ from django.utils.timezone import now
 
 from console.audit_log import note
 from console.cluster_api import ClusterError, Compacted, Reader, continuous_backup, snapshots
-from console.cluster_api.limited_reader import within_own_ranges
+from console.cluster_api.limited_reader import try_limit_to_readable
 from console.cluster_api.personal_credentials import recall
 from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
@@ -171,7 +171,7 @@ def _is_edit_or_deletion(reader: Reader, key: bytes, revision: int) -> bool:
     History's filter can hide the other half of a move, and replaying the revision is expensive on
     etcd. So this counts all keys: a deletion that doesn't lower the count may be a move, and so may
     an edit that does."""
-    reader = within_own_ranges(reader)
+    reader = try_limit_to_readable(reader)
     if not reader.count(one_key(key), revision - 1):
         return False
     is_deleted = not reader.count(one_key(key), revision)

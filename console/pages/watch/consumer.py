@@ -24,7 +24,7 @@ from django.http import HttpRequest, QueryDict
 from console.audit_log import reveal
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.feed import EventBatch, Feed
-from console.cluster_api.limited_reader import limited_if_needed
+from console.cluster_api.limited_reader import limit_to_readable
 from console.domain.history.cursors import Position, unpack
 from console.domain.values import masking
 from console.pages.watch.context import (
@@ -117,13 +117,13 @@ class WatchConsumer(LiveConsumer):
         if account is None:
             await self.close(CLOSE_SIGN_IN)
             return
-        find_reader = database_sync_to_async(limited_if_needed, thread_sensitive=False)
+        find_reader = database_sync_to_async(limit_to_readable, thread_sensitive=False)
         try:
-            scope = scope.cut(await find_reader(Reader(self.cluster)))
+            scope = scope.limited_to(await find_reader(Reader(self.cluster)))
         except ClusterError:
             await self.close(CLOSE_UNAVAILABLE)
             return
-        range_count = len(scope.ranges)
+        range_count = len(scope.watched)
         ranges_open = WatchConsumer.ranges_open
         if ranges_open[account.pk] + range_count > RANGES_OPEN_MAX_ACCOUNT:
             await self.close(CLOSE_TOO_MANY_ACCOUNT)
@@ -154,7 +154,7 @@ class WatchConsumer(LiveConsumer):
         start_revisions = {cursor.keys: cursor.revision for cursor in position.cursors}
         # A range has no start revision if the cluster denied access to it when the page was loaded.
         # The default hardly matters, because the cluster will deny the watch too.
-        wanted = {keys: start_revisions.get(keys, position.last + 1) for keys in scope.ranges}
+        wanted = {keys: start_revisions.get(keys, position.last + 1) for keys in scope.watched}
         read = database_sync_to_async(self._recent_revisions, thread_sensitive=False)
         oldest_allowed, newest = await read(scope)
         self._live_from = newest + 1
@@ -177,7 +177,7 @@ class WatchConsumer(LiveConsumer):
 
         Return (0, 0) if access to all ranges is denied. Raises `ClusterError` if a read fails."""
         reader = Reader(self.cluster)
-        for keys in scope.ranges:
+        for keys in scope.watched:
             with suppress(Denied):  # the feed reports denied ranges to the user
                 newest, compacted = reader.retained(keys)
                 return reader.recent_start(newest, compacted), newest

@@ -73,13 +73,13 @@ def row_context(cluster: Cluster, scope: Scope) -> dict[str, Any]:
 def history_url(cluster: Cluster, scope: Scope, **period: int) -> str:
     """Return the URL of History with the filter of the watch. History takes only one key or prefix,
     so other ranges become the folder that contains them."""
-    first, *others = scope.wanted
+    first, *others = scope.merged
     if scope.only_key:
         pairs = [("key", show(scope.only_key))]
     elif first == prefix_range(first.start) and not others:
         pairs = [("prefix", show(first.start))]
     else:
-        pairs = [("prefix", show(common_folder(first.start, scope.wanted[-1].end)))]
+        pairs = [("prefix", show(common_folder(first.start, scope.merged[-1].end)))]
     pairs += [(name, str(revision)) for name, revision in period.items()]
     return pairs_url(page_url(cluster, "history"), pairs + scope.change_filter.pairs)
 

@@ -40,43 +40,43 @@ class Scope:
     """The ranges and filters of a watch.
 
     Empty `requested` means all keys. `errors` describes the invalid parameters, which were ignored.
-    `readable` has the parts of the requested ranges that the etcd user may read, after `cut`. URLs
-    never contain these parts, so every link keeps what the user asked for.
+    After `limited_to`, `readable_parts` has the parts of the requested ranges that the etcd user may
+    read. URLs never contain these parts, so every link keeps what the user asked for.
     """
 
     requested: tuple[KeyRange, ...] = ()
     kind: str = "all"
     change_filter: ChangeFilter = field(default_factory=ChangeFilter)
     errors: tuple[str, ...] = ()
-    readable: tuple[KeyRange, ...] = ()
+    readable_parts: tuple[KeyRange, ...] = ()
 
-    def cut(self, reader: Reader) -> Scope:
+    def limited_to(self, reader: Reader) -> Scope:
         """Cut the ranges down to their readable parts. A range without any is kept, to be shown as
         denied."""
         return replace(
-            self, readable=tuple(one for keys in self.wanted for one in reader.parts(keys))
+            self, readable_parts=tuple(one for keys in self.merged for one in reader.parts(keys))
         )
 
     @property
     def only_key(self) -> bytes:
         """The watched key if it is the only one, otherwise empty."""
-        key = self.wanted[0].start
-        return key if self.wanted == (one_key(key),) else b""
+        key = self.merged[0].start
+        return key if self.merged == (one_key(key),) else b""
 
     @property
-    def wanted(self) -> tuple[KeyRange, ...]:
+    def merged(self) -> tuple[KeyRange, ...]:
         """The requested ranges, merged so that they don't overlap."""
         return merge_overlapping(self.requested or (EVERYTHING,))
 
     @property
-    def ranges(self) -> tuple[KeyRange, ...]:
+    def watched(self) -> tuple[KeyRange, ...]:
         """The ranges that are watched."""
-        return self.readable[:RANGES_MAX] or self.wanted
+        return self.readable_parts[:RANGES_MAX] or self.merged
 
     @property
     def omitted(self) -> tuple[KeyRange, ...]:
         """The readable parts that aren't watched, because there are too many."""
-        return self.readable[RANGES_MAX:]
+        return self.readable_parts[RANGES_MAX:]
 
     @property
     def has_puts(self) -> bool:

@@ -37,7 +37,7 @@ PAGE_REVISIONS = 5000
 def watch(request: ConsoleRequest) -> HttpResponse:
     """Show the recent events. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
-    scope = scope_of(request.GET).cut(request.reader)
+    scope = scope_of(request.GET).limited_to(request.reader)
     page: dict[str, Any] = {
         **page_context("watch"),
         "scope": scope,
@@ -61,9 +61,9 @@ def watch(request: ConsoleRequest) -> HttpResponse:
     with attempt("Watching a range of keys", **page):
         denied = _denied_ranges(request.reader, scope)
         page["listed_ranges"] = listed_ranges(request.cluster, scope, denied)
-        readable = [keys for keys in scope.ranges if keys not in denied]
+        readable = [keys for keys in scope.watched if keys not in denied]
         if not readable:
-            page |= {"denied": denied[scope.ranges[0]], "denied_ranges": list(map(label, denied))}
+            page |= {"denied": denied[scope.watched[0]], "denied_ranges": list(map(label, denied))}
             return render(request, "watch/page.html", page, status=403)
         page |= _events_context(request, scope, readable)
     return render(request, "watch/page.html", page, status=400 if scope.errors else 200)
@@ -72,7 +72,7 @@ def watch(request: ConsoleRequest) -> HttpResponse:
 def _denied_ranges(reader: Reader, scope: Scope) -> dict[KeyRange, str]:
     """Return the server's message for each range that the etcd user may not read."""
     denied = {}
-    for keys in scope.ranges:
+    for keys in scope.watched:
         try:
             reader.check_readable(keys)
         except Denied as error:

@@ -40,17 +40,17 @@ def export(request: ConsoleRequest) -> HttpResponse:
     """Export the events from revision `from` to revision `to`, which are query parameters.
 
     The file also has the events that didn't fit on the watch page."""
-    scope = scope_of(request.GET).cut(request.reader)
+    scope = scope_of(request.GET).limited_to(request.reader)
     first = number_of(request.GET.get("from", ""))
     last = number_of(request.GET.get("to", ""))
     if scope.errors:
         return plain(request, "Invalid export link", "; ".join(scope.errors), 400)
-    newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
+    newest = max(request.reader.newest_revision(keys) for keys in scope.watched)
     if not first:
-        compacted = request.reader.compacted(scope.ranges[0], newest)
+        compacted = request.reader.compacted(scope.watched[0], newest)
         first = request.reader.recent_start(newest, compacted)
     until = min(last or newest, newest)
-    scans = [request.reader.scan(keys, start=first, until=until) for keys in scope.ranges]
+    scans = [request.reader.scan(keys, start=first, until=until) for keys in scope.watched]
     merged: Iterator[Event] = heapq.merge(*scans, key=lambda event: event.revision)
     lines: list[bytes] = []
     size = 0
@@ -62,7 +62,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
             break
         lines.append(_line(_event_record(event)))
         size += len(lines[-1])
-    for keys, scan in zip(scope.ranges, scans, strict=True):
+    for keys, scan in zip(scope.watched, scans, strict=True):
         covered = scan.covered()
         range_field = {"range": label(keys)} if len(scans) > 1 else {}
         if covered.compacted and covered.compacted >= first:
@@ -75,7 +75,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
         lines.append(_line({"gap": "not exported", "from_revision": str(stopped_at)}))
     if by_author.is_refused or by_author.unanswered:
         lines.append(_line({"gap": "unknown authors"}))
-    target = ", ".join(map(label, scope.ranges))
+    target = ", ".join(map(label, scope.watched))
     note_read(request, "export changes", target, f"revisions {first} to {until}")
     name = file_name(f"watch-{request.cluster.slug}-{first}-{until}".encode())
     response = HttpResponse(b"".join(lines), content_type="application/x-ndjson")

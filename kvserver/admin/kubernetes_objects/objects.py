@@ -30,7 +30,7 @@ ENVELOPE_FIELDS: Final = 4
 ENCRYPTED: Final = b"k8s:enc:"
 
 
-def uncompressed(value: bytes) -> bytes:
+def try_decompress(value: bytes) -> bytes:
     """Return a compressed Kubernetes object in its plain form, and any other value unchanged. The
     result has the type of `value`, which may mark it as a secret."""
     if value.startswith(FRAME_MAGIC):

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompressed
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
 from kvserver.admin.values import message_pack
 from kvserver.admin.values.encodings import from_gzip
 from kvserver.admin.values.secret_masks import SecretValue, masked_pair
@@ -57,8 +57,8 @@ def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
 
     The latter stay encoded if either is a `SecretValue`, or if the decoded values would be too
     large or equal. Equal results would hide that the stored bytes differ."""
-    before = uncompressed(before)
-    after = uncompressed(after)
+    before = try_decompress(before)
+    after = try_decompress(after)
     if isinstance(before, SecretValue) or isinstance(after, SecretValue):
         return before, after
     for unpack in (from_gzip, message_pack.to_json):

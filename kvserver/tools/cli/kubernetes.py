@@ -28,8 +28,8 @@ from kvserver.admin.kubernetes_objects.objects import (
     decode,
     embedded,
     encode,
+    try_decompress,
     type_of,
-    uncompressed,
 )
 from kvserver.admin.kubernetes_objects.resources import (
     DEFINITIONS,
@@ -333,7 +333,7 @@ def decode_command(path: str | None, form: str, meta_only: bool, batch_process: 
         return
     data = _read_input(path)
     if form == "proto":
-        sys.stdout.buffer.write(uncompressed(_extract_object(data)))
+        sys.stdout.buffer.write(try_decompress(_extract_object(data)))
         return
     content = decode_object(_extract_object(data), path or "standard input")
     write_lines([format_object(_select_fields(content, meta_only), form).removesuffix("\n")])

@@ -20,7 +20,7 @@ import click
 from kvserver.admin.batches import Change, Leased
 from kvserver.admin.history.changes import paired
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, uncompressed
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.values.change_summary import summarize, unpacked_pair
 from kvserver.admin.values.line_diff import hunks
@@ -130,7 +130,7 @@ def _change_line(change: Difference) -> str:
 
 def _value_summary(key: bytes, value: bytes) -> str:
     """Describe a value by its size and its quoted first characters. Secrets are masked."""
-    content = masked(labelled(key, uncompressed(value)))
+    content = masked(labelled(key, try_decompress(value)))
     bytes_max = SHOWN_CHARACTERS * 4  # a UTF-8 character has up to 4 bytes
     shown = quoted(content[:bytes_max])[1:-1]
     if len(shown) > SHOWN_CHARACTERS or len(content) > bytes_max:

@@ -14,7 +14,7 @@ from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Reader, Unreachable, auth, own_access
 from console.cluster_api.continuous_backup import directory_of
-from console.cluster_api.limited_reader import within_own_ranges
+from console.cluster_api.limited_reader import try_limit_to_readable
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.encryption import encrypt
@@ -317,7 +317,7 @@ def test_limited_reader_pages_and_sorts_across_ranges(root: Store, cluster: Clus
     for key in (b"/one", b"/a/1", b"/b/1", b"/c/1"):
         root.put(key, b"v")
     cluster.credentials = PersonalCredentials("bea", "pw")
-    reader = within_own_ranges(Reader(cluster))
+    reader = try_limit_to_readable(Reader(cluster))
     everything = reader.part(EVERYTHING, 100)
     assert everything.keys[-1].key == b"/one" and not everything.has_more
     for limit in range(1, everything.count):

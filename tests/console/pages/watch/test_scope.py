@@ -49,7 +49,7 @@ def scope(query: str):
     ],
 )
 def test_all_forms_of_watch_ranges_are_parsed(query: str, ranges: tuple[KeyRange, ...]) -> None:
-    assert scope(query).ranges == ranges
+    assert scope(query).watched == ranges
     assert not scope(query).errors
 
 
