@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from enum import StrEnum
 from itertools import chain
 from typing import Any, ClassVar
 
@@ -38,12 +39,14 @@ RANGE_KEYS_MAX = 10_000
 """The most keys that one transaction deletes by range. A larger deletion can stall a cluster."""
 COMMAND_KEYS_MAX = 8
 """The most keys that the audit log lists in the etcdctl command of a batch."""
-FULL = "The cluster has reached its quota and accepts no new data."
-DENIED = "doesn't have permission for these keys."
-TOO_LARGE = (
-    "The cluster doesn't allow a transaction of this size. "
-    "Resume to write the keys in several smaller transactions."
-)
+
+
+class Reason(StrEnum):
+    """The reasons for a stopped job that its page handles. They are in `job.result["reason"]`."""
+
+    FULL = "full"
+    DENIED = "denied"
+    TOO_LARGE = "too large"
 
 
 def _txn_of(rows: Sequence[Row]) -> Txn:
@@ -116,15 +119,21 @@ class _PlanJob(Worker):
             raise Stopped("The preview has expired. Preview the change again.") from None
         except ClusterError as error:
             if error.is_database_full:
-                raise Stopped(FULL) from None
+                text = "The cluster has reached its quota and accepts no new data."
+                raise self._stopped(Reason.FULL, text) from None
             if isinstance(error, Denied):
-                raise Stopped(f"{describe_user(self.job.cluster)} {DENIED}") from None
+                text = f"{describe_user(self.job.cluster)} doesn't have permission for these keys."
+                raise self._stopped(Reason.DENIED, text) from None
             raise Stopped(f"The request failed: {error.message}.") from None
         self.finish(self.step)
         return ""
 
     def process(self, plan: Plan) -> None:
         raise NotImplementedError
+
+    def _stopped(self, reason: Reason, text: str) -> Stopped:
+        self.job.result["reason"] = reason
+        return Stopped(text)
 
 
 class CompareJob(_PlanJob):
@@ -196,7 +205,11 @@ class WriteJob(_PlanJob):
                 if len(part) == 1:
                     raise
                 if is_atomic:
-                    raise Stopped(TOO_LARGE) from None
+                    text = (
+                        "The cluster doesn't allow a transaction of this size. "
+                        "Resume to write the keys in several smaller transactions."
+                    )
+                    raise self._stopped(Reason.TOO_LARGE, text) from None
                 self.rows_max = len(part) // 2
                 continue
             self._skip([row for row in part if row.number in changed])

@@ -22,7 +22,7 @@ from console.domain.byte_text import parse
 from console.domain.roles import Role
 from console.domain.transfer.differences import effect
 from console.jobs.transfer.plan import Expired, PlanFacts, directory, open_plan
-from console.jobs.transfer.write_job import DENIED, FULL, TOO_LARGE
+from console.jobs.transfer.write_job import Reason
 from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
@@ -77,8 +77,8 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "is_own": is_own,
         "has_preview": is_compare and is_own and job.state == Job.State.DONE,
         "is_unconfirmed": is_unconfirmed,
-        "was_full": job.detail == FULL,
-        "was_denied": job.detail.endswith(DENIED),
+        "was_full": job.result.get("reason") == Reason.FULL,
+        "was_denied": job.result.get("reason") == Reason.DENIED,
         "effect": effect(step.get("written", {}), is_past=True),
         "left": 0 if is_compare else step["total"] - step["done"],
         "has_plan": has_plan,
@@ -150,7 +150,7 @@ def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     facts.folder = result["folder"]
     facts.source = result.get("source")
     facts.resumes = result["first"]
-    facts.is_split = job_row.detail == TOO_LARGE
+    facts.is_split = result.get("reason") == Reason.TOO_LARGE
     return _preview_undo_or_resume(request, [job_row], facts)
 
 
