@@ -5,9 +5,10 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sized
+from collections.abc import Sequence, Sized
 from datetime import UTC, datetime
 from hashlib import sha256
+from itertools import islice
 from typing import Any
 
 from django import template
@@ -202,13 +203,29 @@ def num(value: object) -> SafeString | str:
     return format_html('<span class="num">{}{}</span>', sign, spans)
 
 
-@register.simple_tag
-def and_more(items: Sized | int, shown: int = 0, noun: str = "", url: str = "") -> SafeString | str:
-    """Render " and 3 more" after the first `shown` items of a list; nothing if those are all.
+class Shortened(list[Any]):
+    """The first items of a list. `omitted` is the number of the others."""
 
-    `items` is the whole list, or its length. `noun` is a singular, as in "and 3 more keys", and
-    `url` leads to the rest. Like every remark that a page omits something, the result has the
-    attribute `data-incomplete`."""
+    omitted = 0
+
+
+@register.simple_tag
+def shorten(items: Sequence[Any] | None, count_max: int) -> Shortened:
+    """Return the first items of a list, for a loop that is followed by `and_more`:
+
+    {% shorten names 5 as shown %}{{ shown|join:", " }}{% and_more shown.omitted %}"""
+    shown = Shortened(islice(items or (), count_max))
+    shown.omitted = len(items or ()) - len(shown)
+    return shown
+
+
+@register.simple_tag
+def and_more(items: Sized | int, noun: str = "", url: str = "", shown: int = 0) -> SafeString | str:
+    """Render " and 3 more", or nothing if no item is left.
+
+    `items` is a list or a number of items, of which `shown` are on the page. `noun` is a singular,
+    as in "and 3 more keys", and `url` leads to the rest. Like every remark that a page omits
+    something, the result has the attribute `data-incomplete`."""
     omitted = (items if isinstance(items, int) else len(items)) - shown
     if omitted <= 0:
         return ""
