@@ -1,12 +1,12 @@
 """Reads and caches a cluster's directory: all of its users and roles.
 
 etcd returns the details of only one user or role per call, so a large directory is read over
-several page requests. Such a reading lists the names once, and then fetches up to CALLS_MAX of them
+several page requests. Such a scan lists the names once, and then fetches up to CALLS_MAX of them
 per request. It finishes even if users or roles change meanwhile. Later visits reuse it until the
 auth revision changes, which happens whenever a user or role changes (spec/auth.md §2).
 
 A restored cluster uses the same auth revisions again, for other users and roles. So only the newest
-reading of a connection is reused, and only for REUSE_SECONDS."""
+scan of a connection is reused, and only for REUSE_SECONDS."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from console.domain.users.directory import ROOT, Directory, EtcdRole, EtcdUser
 CALLS_MAX = 200
 """The maximum number of etcd users and roles that are fetched for one page request."""
 
-READINGS_MAX = 32
-"""The maximum number of readings that are cached, for all connections together."""
+SCANS_MAX = 32
+"""The maximum number of scans that are cached, for all connections together."""
 
 REUSE_SECONDS = 60.0
-"""How long new visits reuse a reading after it has finished, or has fetched its latest part."""
+"""How long new visits reuse a scan after it has finished, or has fetched its latest part."""
 
 _numbers = count()
 
 
-class Reading:
+class DirectoryScan:
     """One pass over a cluster's users and roles. Several threads may share it.
 
     `directory` is None until all of them have been fetched, so no page can answer from a part.
@@ -50,6 +50,8 @@ class Reading:
         self._advanced_at = monotonic()
         self.directory: Directory | None = None
         self.is_consistent = False
+        self.was_shown = False
+        """Whether a page has received the finished scan."""
         self._lock = threading.Lock()
         self._user_names = auth.user_names(reader)
         self._role_names = auth.role_names(reader)
@@ -66,7 +68,7 @@ class Reading:
         return len(self._users) + len(self._roles)
 
     def is_at(self, revision: auth.Revision | None) -> bool:
-        """Whether nothing has changed between the start of this reading and `revision`. Without an
+        """Whether nothing has changed between the start of this scan and `revision`. Without an
         auth revision, that is never known."""
         return revision is not None and revision == self.revision
 
@@ -76,7 +78,7 @@ class Reading:
 
     def advance(self, reader: Reader) -> None:
         """Fetch up to CALLS_MAX more users and roles. Raises `ClusterError` if a call fails; the
-        reading can then be continued."""
+        scan can then be continued."""
         with self._lock:
             for _ in range(CALLS_MAX):
                 if self.fetched < self.total:
@@ -101,46 +103,52 @@ class Reading:
 
 
 class DirectoryCache:
-    """A thread-safe cache of the most recently used readings."""
+    """A thread-safe cache of the most recently used scans."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._readings: dict[str, Reading] = {}
+        self._scans: dict[str, DirectoryScan] = {}
 
-    def read(self, reader: Reader, continued_id: str = "") -> Reading:
-        """Return a reading of the cluster's users and roles. Raises `ClusterError`.
+    def read(self, reader: Reader, continued_id: str = "") -> DirectoryScan:
+        """Return a scan of the cluster's users and roles for a page; see `advance`."""
+        scan = self.advance(reader, continued_id)
+        scan.was_shown = scan.directory is not None
+        return scan
 
-        If `continued_id` is the ID of an unfinished reading, that reading advances, however old it
-        is. Otherwise the result is as new as the cluster's auth revision. A directory that is too
-        large for one request isn't fetched yet, so that the rest of the page appears at once."""
-        reading = self.unfinished(reader, continued_id) or self._current(reader)
+    def advance(self, reader: Reader, continued_id: str) -> DirectoryScan:
+        """Start, continue or reuse a scan. Raises `ClusterError`.
+
+        If `continued_id` is the ID of a scan that `find` returns, that scan advances. Otherwise the
+        result is as new as the cluster's auth revision. A directory that is too large for one
+        request isn't fetched yet, so that the rest of the page appears at once."""
+        scan = self.find(reader, continued_id) or self._current(reader)
         with self._lock:
-            self._readings.pop(reading.id, None)
-            self._readings[reading.id] = reading  # the most recently used one is last
-            if len(self._readings) > READINGS_MAX:
-                del self._readings[next(iter(self._readings))]
-        if reading.directory is None and (continued_id or reading.total <= CALLS_MAX):
-            reading.advance(reader)
-        return reading
+            self._scans.pop(scan.id, None)
+            self._scans[scan.id] = scan  # the most recently used one is last
+            if len(self._scans) > SCANS_MAX:
+                del self._scans[next(iter(self._scans))]
+        if scan.directory is None and (continued_id or scan.total <= CALLS_MAX):
+            scan.advance(reader)
+        return scan
 
-    def unfinished(self, reader: Reader, reading_id: str) -> Reading | None:
-        """Return the connection's unfinished reading with this ID, if it is still cached."""
-        for reading in self._of_connection(reader):
-            if reading.id == reading_id and reading.directory is None:
-                return reading
+    def find(self, reader: Reader, scan_id: str) -> DirectoryScan | None:
+        """Return the connection's scan with this ID, unless a page has already shown its result."""
+        for scan in self._of_connection(reader):
+            if scan.id == scan_id and not scan.was_shown and (scan.is_recent or not scan.directory):
+                return scan
         return None
 
-    def _current(self, reader: Reader) -> Reading:
+    def _current(self, reader: Reader) -> DirectoryScan:
         revision = auth.revision(reader)
         newest = max(self._of_connection(reader), key=lambda one: one.number, default=None)
         if newest and newest.is_at(revision) and newest.is_recent:
             return newest
-        return Reading(reader, revision)
+        return DirectoryScan(reader, revision)
 
-    def _of_connection(self, reader: Reader) -> list[Reading]:
+    def _of_connection(self, reader: Reader) -> list[DirectoryScan]:
         connection = _connection_of(reader)
         with self._lock:
-            return [one for one in self._readings.values() if one.connection == connection]
+            return [one for one in self._scans.values() if one.connection == connection]
 
 
 def _connection_of(reader: Reader) -> tuple[object, ...]:

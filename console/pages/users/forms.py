@@ -20,7 +20,7 @@ from console.domain.users.shapes import SHAPES, bounds
 from console.equivalents.etcdctl import Etcdctl
 from console.models import Cluster
 from console.monitoring.sampler import sampler
-from console.pages.users.reading import reading_of, unfinished_progress
+from console.pages.users.scan import scan_of
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain, sentence
 from console.web.forms import Form, KeyField, ParsedField
@@ -62,15 +62,11 @@ def users_context(
 
 
 def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view to show an error page if a user or role is missing or may not be read.
-
-    While a page continues a reading of the users and roles, the view doesn't run (reading.py)."""
+    """Decorate a view to show an error page if a user or role is missing or may not be read."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
         try:
-            if progress := unfinished_progress(request):
-                return progress
             sampler.check_leader(request.cluster)
             return view(request)
         except Denied as error:
@@ -206,11 +202,11 @@ def bounds_text(permission: Permission) -> str:
 
 def range_access_context(request: ConsoleRequest, span: KeyRange) -> dict[str, Any]:
     """Return the template context with the users and roles that can access any key in `span`."""
-    reading = reading_of(request)
+    scan = scan_of(request)
     is_enabled = auth.is_enabled(request.reader)
-    context: dict[str, Any] = {"span": span, "reading": reading, "is_enabled": is_enabled}
-    if reading.directory:
-        users, roles = principals_with_access(reading.directory, span)
+    context: dict[str, Any] = {"span": span, "scan": scan, "is_enabled": is_enabled}
+    if scan.directory:
+        users, roles = principals_with_access(scan.directory, span)
         context |= {"touch_users": users, "touch_roles": roles}
     return context
 

@@ -3,6 +3,7 @@
 from django.urls import path
 
 from console.pages.users import (
+    scan,
     views_auth,
     views_own,
     views_passwords,
@@ -30,6 +31,7 @@ pages = [
     path("/permissions/passwords", views_passwords.try_passwords, name="try_passwords"),
     path("/access", views_own.access, name="access"),
     path("/access/own", views_own.own_access, name="own_access"),
+    path("/access/scan", scan.scan_progress, name="scan_progress"),
     path("/key/access", views_own.key_access, name="key_access"),
     path("/auth/enable", views_auth.enable_auth, name="enable_auth"),
     path("/auth/disable", views_auth.disable_auth, name="disable_auth"),

@@ -34,7 +34,7 @@ from console.pages.users.forms import (
     users_context,
     with_error_pages,
 )
-from console.pages.users.reading import reading_of
+from console.pages.users.scan import scan_of
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
@@ -91,10 +91,10 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
         if name or request.cluster.etcd_user:
             _store_credentials(request, name, password)
         return _enable(request, form)
-    reading = reading_of(request)
-    context: dict[str, Any] = {"steps": plan, "console_user": name, "reading": reading}
-    if reading.directory:
-        user_groups = users_by_access(reading.directory)
+    scan = scan_of(request)
+    context: dict[str, Any] = {"steps": plan, "console_user": name, "scan": scan}
+    if scan.directory:
+        user_groups = users_by_access(scan.directory)
         context |= {
             "admins": list(dict.fromkeys([ROOT, name or ROOT, *user_groups.admins])),
             "limited": [user for user in user_groups.limited if user not in (ROOT, name)],

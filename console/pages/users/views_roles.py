@@ -29,7 +29,7 @@ from console.pages.users.forms import (
     users_context,
     with_error_pages,
 )
-from console.pages.users.reading import holders_context, reading_of
+from console.pages.users.scan import holders_context, scan_of
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import InvalidInput, bytes_of, number_of
@@ -51,8 +51,8 @@ class PermissionForm(RangeForm):
 @with_error_pages
 def roles(request: ConsoleRequest) -> HttpResponse:
     """List the roles, filtered by the search text in the query parameter `q`."""
-    reading = reading_of(request)
-    directory = reading.directory
+    scan = scan_of(request)
+    directory = scan.directory
     names = [one.name for one in directory.roles] if directory else auth.role_names(request.reader)
     query = request.GET.get("q", "").strip()
     matching = [name for name in names if query.lower() in show(name.encode()).lower()]
@@ -63,12 +63,12 @@ def roles(request: ConsoleRequest) -> HttpResponse:
         rows = [
             (one, directory.holders_of(one.name)) for one in directory.roles if one.name in page
         ]
-    else:  # only the roles' users need the reading
+    else:  # only the roles' users need the scan
         rows = [(one, None) for one in auth.roles(request.reader, page)]
     context = users_context(request, "roles") | {
         "command": ctl(request).line("role list"),
         "rows": rows,
-        "reading": reading,
+        "scan": scan,
         "q": query,
         "total": len(names),
         "found": len(matching),

@@ -30,7 +30,7 @@ from console.pages.users.forms import (
     users_context,
     with_error_pages,
 )
-from console.pages.users.reading import holders_context
+from console.pages.users.scan import holders_context
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow, as_console_admin
 from console.web.errors import form_again
@@ -201,7 +201,7 @@ def _accounts_lacking_role(
     - the accounts named in `team.people`;
     - the accounts that got their console role from this form earlier, and whose etcd user has the
       team's etcd role. The form sets `needs_own_user` on such grants. Only these etcd users are
-      read, so that confirming never waits for a reading of all users."""
+      read, so that confirming never waits for a scan of all users."""
     if not _manages_accounts(request):
         return []
     grants = request.cluster.grants

@@ -36,7 +36,7 @@ from console.pages.users.forms import (
     users_context,
     with_error_pages,
 )
-from console.pages.users.reading import reading_of
+from console.pages.users.scan import scan_of
 from console.web.access import ConsoleRequest, allow
 from console.web.forms import CodeInput, LeaseField
 from kvserver.client.key_ranges import KeyRange
@@ -147,22 +147,22 @@ def _missing_permissions(answer: RequestDecision) -> list[tuple[str, KeyRange]]:
 def _sufficient_roles_context(
     request: ConsoleRequest, user_roles: list[EtcdRole], requirements: list[Requirement]
 ) -> dict[str, Any]:
-    reading = reading_of(request)
-    if reading.directory is None:
-        return {"reading": reading}
-    names = sufficient_roles(user_roles, reading.directory.roles, requirements)
-    return {"reading": reading, "roles_that_would_allow": names}
+    scan = scan_of(request)
+    if scan.directory is None:
+        return {"scan": scan}
+    names = sufficient_roles(user_roles, scan.directory.roles, requirements)
+    return {"scan": scan, "roles_that_would_allow": names}
 
 
 def _findings_context(request: ConsoleRequest) -> dict[str, Any]:
-    reading = reading_of(request)
+    scan = scan_of(request)
     is_enabled = auth.is_enabled(request.reader)
-    findings = lint(reading.directory, is_enabled=is_enabled) if reading.directory else []
+    findings = lint(scan.directory, is_enabled=is_enabled) if scan.directory else []
     levels = [finding.level for finding in findings]
     return {
         "findings": findings,
         "counts": [(level, levels.count(level)) for level in LEVELS],
-        "reading": reading,
+        "scan": scan,
         "is_enabled": is_enabled,
         "command": ctl(request).line("role list"),
     }

@@ -40,8 +40,8 @@ class Scope:
     """The ranges and filters of a watch.
 
     Empty `requested` means all keys. `errors` describes the invalid parameters, which were ignored.
-    After `limited_to`, `readable_parts` has the parts of the requested ranges that the etcd user may
-    read. URLs never contain these parts, so every link keeps what the user asked for.
+    After `limited_to`, `readable_parts` has the parts of the requested ranges that the etcd user
+    may read. URLs never contain these parts, so every link keeps what the user asked for.
     """
 
     requested: tuple[KeyRange, ...] = ()

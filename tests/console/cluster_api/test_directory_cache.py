@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from console.cluster_api import auth, directory_cache
-from console.cluster_api.directory_cache import DirectoryCache, Reading
+from console.cluster_api.directory_cache import DirectoryCache, DirectoryScan
 from console.domain.users.directory import EtcdRole, EtcdUser
 
 READER: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="", changed_at=0))
@@ -53,25 +53,25 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAuth:
     return fake_auth
 
 
-def visit(directories: DirectoryCache, reader: Any = READER) -> Reading:
-    """Open a page, and continue its reading to the end."""
-    reading = directories.read(reader)
+def visit(directories: DirectoryCache, reader: Any = READER) -> DirectoryScan:
+    """Open a page, and continue its scan to the end."""
+    scan = directories.read(reader)
     for _ in range(3):
-        if reading.directory is None:
-            reading = directories.read(reader, reading.id)
-    assert reading.directory is not None
-    return reading
+        if scan.directory is None:
+            scan = directories.read(reader, scan.id)
+    assert scan.directory is not None
+    return scan
 
 
 def test_large_directory_is_hidden_until_its_last_part_is_fetched(fake: FakeAuth) -> None:
     directories = DirectoryCache()
-    reading = directories.read(READER)
+    scan = directories.read(READER)
     for fetched in (0, 10, 20):
-        assert (reading.fetched, reading.total, reading.directory) == (fetched, 30, None)
-        reading = directories.read(READER, reading.id)
-    assert reading.directory is not None
-    assert (len(reading.directory.users), len(reading.directory.roles)) == (25, 5)
-    assert directories.read(READER) is reading
+        assert (scan.fetched, scan.total, scan.directory) == (fetched, 30, None)
+        scan = directories.read(READER, scan.id)
+    assert scan.directory is not None
+    assert (len(scan.directory.users), len(scan.directory.roles)) == (25, 5)
+    assert directories.read(READER) is scan
     assert (fake.lists, fake.gets) == (1, 30)
 
 
@@ -81,23 +81,23 @@ def test_small_directory_is_read_by_the_first_request(fake: FakeAuth) -> None:
 
 
 @pytest.mark.parametrize("revision", [auth.Revision(7, True), None], ids=["3.5", "3.4"])
-def test_reading_finishes_although_users_change_and_other_visits_begin(
+def test_scan_finishes_although_users_change_and_other_visits_begin(
     fake: FakeAuth, revision: auth.Revision | None
 ) -> None:
     fake.revision = revision
     directories = DirectoryCache()
-    reading = directories.read(READER)
+    scan = directories.read(READER)
     for number in range(3):
         del fake.users[f"u{24 - number}"]
         fake.change()
-        assert directories.read(READER) is not reading
-        assert directories.read(READER, reading.id) is reading
-    assert reading.directory is not None
-    assert len(reading.directory.users) == 22 and not reading.is_consistent
+        assert directories.read(READER) is not scan
+        assert directories.read(READER, scan.id) is scan
+    assert scan.directory is not None
+    assert len(scan.directory.users) == 22 and not scan.is_consistent
 
 
 @pytest.mark.parametrize("revision", [auth.Revision(8, True), auth.Revision(7, False), None])
-def test_finished_reading_is_not_reused_after_a_change_even_by_its_id(
+def test_finished_scan_is_not_reused_after_a_change_even_by_its_id(
     fake: FakeAuth, revision: auth.Revision | None
 ) -> None:
     directories = DirectoryCache()
@@ -106,7 +106,7 @@ def test_finished_reading_is_not_reused_after_a_change_even_by_its_id(
     assert directories.read(READER, first.id) is not first
 
 
-def test_older_reading_is_not_reused_when_a_restore_repeats_its_revision(fake: FakeAuth) -> None:
+def test_older_scan_is_not_reused_when_a_restore_repeats_its_revision(fake: FakeAuth) -> None:
     directories = DirectoryCache()
     first = visit(directories)
     fake.change()
@@ -115,25 +115,25 @@ def test_older_reading_is_not_reused_when_a_restore_repeats_its_revision(fake: F
     assert visit(directories) is not first
 
 
-def test_reading_is_reused_for_a_minute_after_it_has_finished(fake: FakeAuth) -> None:
+def test_scan_is_reused_for_a_minute_after_it_has_finished(fake: FakeAuth) -> None:
     directories = DirectoryCache()
-    reading = directories.read(READER)
+    scan = directories.read(READER)
     for _ in range(3):
         fake.seconds += 100
-        assert directories.read(READER, reading.id) is reading
-    assert reading.directory is not None
+        assert directories.read(READER, scan.id) is scan
+    assert scan.directory is not None
     fake.seconds += 59
-    assert directories.read(READER) is reading
+    assert directories.read(READER) is scan
     fake.seconds += 1
-    assert directories.read(READER) is not reading
+    assert directories.read(READER) is not scan
 
 
 def test_new_visit_does_not_continue_an_abandoned_reading(fake: FakeAuth) -> None:
     directories = DirectoryCache()
-    reading = directories.read(READER, directories.read(READER).id)
-    assert directories.read(READER) is reading
+    scan = directories.read(READER, directories.read(READER).id)
+    assert directories.read(READER) is scan
     fake.seconds += 60
-    assert directories.read(READER) is not reading
+    assert directories.read(READER) is not scan
 
 
 def test_each_visit_reads_again_if_the_cluster_has_no_auth_revision(fake: FakeAuth) -> None:
@@ -142,15 +142,15 @@ def test_each_visit_reads_again_if_the_cluster_has_no_auth_revision(fake: FakeAu
     assert visit(directories) is not visit(directories)
 
 
-def test_reading_of_another_etcd_user_cannot_be_continued(fake: FakeAuth) -> None:
+def test_scan_of_another_etcd_user_cannot_be_continued(fake: FakeAuth) -> None:
     directories = DirectoryCache()
-    reading = directories.read(READER)
+    scan = directories.read(READER)
     other: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="eve", changed_at=0))
-    assert directories.read(other, reading.id) is not reading
+    assert directories.read(other, scan.id) is not scan
 
 
-def test_least_recently_used_reading_is_dropped(fake: FakeAuth, monkeypatch) -> None:
-    monkeypatch.setattr(directory_cache, "READINGS_MAX", 2)
+def test_least_recently_used_scan_is_dropped(fake: FakeAuth, monkeypatch) -> None:
+    monkeypatch.setattr(directory_cache, "SCANS_MAX", 2)
     directories = DirectoryCache()
     for number in (1, 2, 1, 3, 1, 2):
         cluster = SimpleNamespace(pk=number, user_name="", changed_at=0)
@@ -159,7 +159,7 @@ def test_least_recently_used_reading_is_dropped(fake: FakeAuth, monkeypatch) -> 
 
 
 def test_cached_directory_equals_one_that_is_read_again(fake: FakeAuth) -> None:
-    """Users change between visits, some of which leave before their reading has finished."""
+    """Users change between visits, some of which leave before their scan has finished."""
     rng, directories = random.Random(1), DirectoryCache()
     for _ in range(200):
         directories.read(READER, directories.read(READER).id)

@@ -6,7 +6,7 @@ from bs4 import Tag
 
 from tests.console.model.visitor import Visitor, numbers_in, omitted, rows
 from tests.console.support.pages import select, states, text_of, texts
-from tests.console.support.users import access_of, after_reading
+from tests.console.support.users import access_of, after_scan
 
 
 def _open_after_a_change(visitor: Visitor, path: str, **query: object) -> list[Tag]:
@@ -23,8 +23,8 @@ def _open_after_a_change(visitor: Visitor, path: str, **query: object) -> list[T
     else:
         visitor.root.grant_role("user-0", role)
         model.users["user-0"].append(role)
-    first = after_reading(visitor.browser, str(visitor.open(path, **query)))
-    return [after_reading(visitor.browser, str(page)) for page in visitor.pages(first)]
+    first = after_scan(visitor.browser, str(visitor.open(path, **query)))
+    return [after_scan(visitor.browser, str(page)) for page in visitor.pages(first)]
 
 
 def check_users(visitor: Visitor) -> None:

@@ -61,17 +61,20 @@ def get(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> b
     return may(member, name, password, lambda client: client.get(key))
 
 
-def after_reading(browser: Browser, source: str) -> BeautifulSoup:
+def after_scan(browser: Browser, source: str) -> BeautifulSoup:
     """Return the page with this HTML after htmx has finished its reading of the users and roles."""
     page = BeautifulSoup(source, "html.parser")
-    while progress := page.select_one("[data-state=reading]"):
-        response = browser.get(str(progress["hx-get"]), headers={"HX-Request": "true"})
-        assert response.status_code == 200
-        if response.get("HX-Retarget") == "this":
+    htmx = {"HX-Request": "true"}
+    while waiting := page.select_one("[data-state=reading]"):
+        [progress] = waiting.select("[hx-get]")
+        response = browser.get(str(progress["hx-get"]), headers=htmx)
+        if response.status_code == 200:
             progress.replace_with(BeautifulSoup(response.text, "html.parser"))
-        else:
-            [part] = BeautifulSoup(response.text, "html.parser").select(str(progress["hx-select"]))
-            progress.find_parents(attrs={"data-directory": True})[0].replace_with(part)
+            continue
+        assert str(waiting["hx-trigger"]) in response["HX-Trigger"]
+        response = browser.get(str(waiting["hx-get"]), headers=htmx)
+        [part] = BeautifulSoup(response.text, "html.parser").select(str(waiting["hx-select"]))
+        waiting.find_parents(attrs={"data-directory": True})[0].replace_with(part)
     return page
 
 

@@ -137,6 +137,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "permissions": (Role.OPERATOR, False),
     "access": (Role.VIEWER, False),
     "try_passwords": (Role.ADMIN, True),
+    "scan_progress": (Role.OPERATOR, False),
     "own_access": (Role.VIEWER, False),
     "key_access": (Role.VIEWER, False),
     "enable_auth": (Role.ADMIN, True),

@@ -67,7 +67,7 @@ def test_palette_misses_no_page(as_admin) -> None:
     offered = set(options(as_admin).values())
     missing = []
     for name in ROUTES.keys() - NOT_IN_PALETTE:
-        is_page = "GET" in rule_of(name).methods and not name.endswith("_live")
+        is_page = "GET" in rule_of(name).methods and not name.endswith(("_live", "_progress"))
         if is_page and not ROUTES[name].pattern.converters:
             try:
                 url = reverse(name)

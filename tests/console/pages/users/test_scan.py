@@ -6,8 +6,10 @@ import pytest
 from django.test import Client as Browser
 
 from console.cluster_api import Unreachable, auth
+from console.domain.roles import Role
+from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import counts, hidden, select, states, text_of, texts
-from tests.console.support.users import access_of, after_reading, url
+from tests.console.support.users import access_of, after_scan, url
 from tests.support.access.clusters import AuthAdmin
 
 CONFIRMATIONS = {
@@ -45,7 +47,7 @@ def test_page_shows_the_progress_and_then_the_whole_answer(
     first = admin.get(url(page, **query))
     assert counts(select(first, "[data-state=reading]")[0]) == {"fetched": 0, "total": 8}
     assert "no user" not in text_of(first, "[data-directory]").lower()
-    last = after_reading(admin, first.text)
+    last = after_scan(admin, first.text)
     assert answer in text_of(last, "[data-directory]")
     assert select(last, "[data-directory] [data-fact=read-at]")
     assert "reading" not in states(admin.get(url(page, **query)))
@@ -60,7 +62,7 @@ def test_reading_finishes_during_changes_and_the_next_visit_shows_them(
         [progress] = select(page, "[data-state=reading]")
         page = admin.get(progress["hx-get"], headers={"HX-Request": "true"})
     assert texts(page, "#holders a") == ["zoe"] and "changed-meanwhile" in states(page)
-    again = after_reading(admin, admin.get(url("etcd_role", name="vault")).text)
+    again = after_scan(admin, admin.get(url("etcd_role", name="vault")).text)
     assert texts(again, "#holders a") == ["new0", "new1", "new2", "zoe"]
     assert "changed-meanwhile" not in states(again)
 
@@ -72,19 +74,20 @@ def test_user_who_moves_to_a_new_role_during_the_reading_keeps_its_access(
     auth_admin.role("newer", (0, b"/secrets/", b"/secrets0"))
     auth_admin.client.grant_role("zoe", "newer")
     auth_admin.client.delete_role("vault")
-    assert access_of(after_reading(admin, page.text), "user") == {"zoe": ["allowed", "denied"]}
+    assert access_of(after_scan(admin, page.text), "user") == {"zoe": ["allowed", "denied"]}
 
 
 def test_failed_step_keeps_the_page_and_is_repeated(admin: Browser, monkeypatch) -> None:
     def fail(*_: object) -> None:
         raise Unreachable("UNAVAILABLE", "no member responds", "")
 
-    [progress] = select(admin.get(url("delete_role", name="vault")), "[data-state=reading]")
+    page = admin.get(url("delete_role", name="vault"))
+    [progress] = select(page, "[data-state=reading] [hx-get]")
     with monkeypatch.context() as patch:
         patch.setattr(auth, "role", fail)
         step = admin.get(progress["hx-get"], headers={"HX-Request": "true"})
-    assert (step.status_code, states(step)) == (200, ["reading", "retrying"])
-    assert "zoe" in after_reading(admin, f"<li data-directory>{step.text}</li>").text
+    assert (step.status_code, states(step)) == (200, ["retrying"])
+    assert "zoe" in after_scan(admin, page.text).text
 
 
 @pytest.mark.parametrize("page", CONFIRMATIONS)
@@ -102,3 +105,11 @@ def test_rejected_confirmation_does_not_return_to_the_progress(admin: Browser) -
     address = url("revoke_permission", **CONFIRMATIONS["revoke_permission"])
     response = admin.post(address, {"digest": "outdated"})
     assert states(response) == ["stale", "holders-unknown"]
+
+
+def test_viewer_cannot_start_a_scan(cluster, monkeypatch) -> None:
+    viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
+    monkeypatch.delattr(auth, "role_names")  # a scan would fail
+    htmx = {"HX-Request": "true"}
+    assert viewer.get(url("scan_progress", scan="x"), headers=htmx).status_code == 403
+    assert viewer.get(url("own_access", scan="x"), headers=htmx).status_code == 200
