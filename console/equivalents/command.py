@@ -26,6 +26,12 @@ class Call:
     body: Body
     is_stream: bool = False
 
+    @property
+    def keys(self) -> KeyRange | None:
+        """The range that the request reads or watches, if it has one."""
+        fields = self.body.get("create_request", self.body)
+        return KeyRange.of(fields["key"], fields.get("range_end", b"")) if "key" in fields else None
+
 
 @dataclass(frozen=True, slots=True)
 class Tls:

@@ -20,6 +20,7 @@ from django.utils.html import escape, format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.timezone import localtime
 
+from console.cluster_api import Reader
 from console.cluster_api.identity import describe_user
 from console.cluster_api.limited_reader import LimitedReader
 from console.domain.byte_size import bytesize
@@ -32,6 +33,7 @@ from console.domain.values.decoders import Decoded, arrows_in_order, visible
 from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import Summary, summary_of
+from console.equivalents.command import Command
 from console.models import Cluster
 from console.monitoring.alerts import console_verdict
 from console.monitoring.authors import changes_of
@@ -393,6 +395,15 @@ def may_restore(writable: Writable, entry: TimelineEntry) -> bool:
     if entry.count > len(entry.sample):
         return writable.overlaps(KeyRange(entry.first, after(entry.last)))
     return any(event.key in writable for event in entry.sample)
+
+
+@register.filter
+def reads_too_much(command: object, reader: Reader) -> bool:
+    """Whether a displayed command covers keys that the page has left out for a limited user."""
+    if not isinstance(reader, LimitedReader) or not isinstance(command, Command):
+        return False
+    requested = filter(None, (call.keys for call in command.calls))
+    return not all(any(span.covers(keys) for span in reader.spans) for keys in requested)
 
 
 @register.filter

@@ -185,6 +185,8 @@ def _stale_url(request: HttpRequest) -> str:
     match = request.resolver_match
     if request.method != "GET" or match is None or match.url_name not in {"keys", "key"}:
         return ""
+    if request.GET.get("read") == "serializable":
+        return ""
     query = request.GET.copy()
     query["read"] = "serializable"
     return f"{request.path}?{query.urlencode()}"

@@ -4,6 +4,7 @@ If events are missing, the file has a line whose field `gap` gives the reason:
 
 - "compacted": the cluster no longer has the oldest events.
 - "not exported": the export stopped early, for example at its size limit.
+- "too many ranges": the user may read the range in the field `range`, but it wasn't watched.
 - "unknown authors": the filter by author couldn't read all of the members' records."""
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
             lines.append(_line(gap | range_field))
     if stopped_at:
         lines.append(_line({"gap": "not exported", "from_revision": str(stopped_at)}))
+    lines += [_line({"gap": "too many ranges", "range": label(keys)}) for keys in scope.omitted]
     if by_author.is_refused or by_author.unanswered:
         lines.append(_line({"gap": "unknown authors"}))
     target = ", ".join(map(label, scope.watched))

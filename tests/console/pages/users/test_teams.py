@@ -31,6 +31,7 @@ from console.models import (
     Snapshot,
     SnapshotSchedule,
 )
+from console.monitoring.authors import changes_of
 from console.monitoring.recorder import record_all
 from console.web import visibility
 from kvserver.errors import Code
@@ -400,3 +401,55 @@ def test_jobs_and_audited_keys_of_other_people_are_hidden(bea: Browser, cluster:
     assert signed_in(cluster, "root", "root's").get(address).status_code == 200
     Job.objects.update(account=bea.get(address).wsgi_request.user)
     assert bea.get(address).status_code == 200
+
+
+@pytest.mark.parametrize("stored_user", ["root", "bea", ""])
+def test_team_sees_the_authors_of_its_keys_through_a_stored_root_user(
+    bea, root: Store, auth_admin, member, cluster: Cluster, stored_user: str
+) -> None:
+    cluster.etcd_user = stored_user
+    cluster.etcd_password_encrypted = encrypt("root's" if stored_user == "root" else "pw")
+    cluster.save(update_fields=["etcd_user", "etcd_password_encrypted"])
+    foreign = root.put(b"/b/foreign", b"1")
+    root.put(b"/a/mine", b"1")
+    sees_authors = stored_user == "root" and member.is_keydeck
+    page = bea.get(url("history", prefix="/a/", author="root"))
+    assert ("/a/mine" in page.text, "console-authors" in states(page)) == (
+        sees_authors,
+        not sees_authors,
+    )
+    assert "/a/mine" not in bea.get(url("history", prefix="/a/", author="127.0.0.1")).text
+    cluster.credentials = PersonalCredentials("bea", "pw")
+    own = Reader(cluster).key(b"/a/mine")[0]
+    change = changes_of(cluster, [own])[own.mod_revision]
+    assert (change.author, change.address) == ("root" if sees_authors else "", "")
+    assert changes_of(cluster, [foreign])[foreign].precision == "unknown"
+
+
+@pytest.mark.parametrize("is_remembered", [True, False])
+def test_team_is_not_told_that_it_lacks_access_while_the_quorum_is_lost(
+    bea, root: Store, monkeypatch, is_remembered: bool
+) -> None:
+    root.put(b"/a/mine", b"1")
+    bea.get(url("keys"))
+    if not is_remembered:
+        own_access._access_cache.clear()
+    monkeypatch.setattr(own_access, "CACHE_SECONDS", -1)
+    monkeypatch.setattr("console.web.access._has_quorum", lambda cluster: False)
+    page = bea.get(url("keys", read="serializable"))
+    assert "have access" not in page.text and "permission denied" not in page.text
+    assert ("mine" if is_remembered else "without a quorum") in page.text
+
+
+def test_command_that_covers_more_than_the_team_may_read_says_so(bea, root: Store) -> None:
+    root.put(b"/a/mine", b"1")
+    for name in "keys", "history", "watch":
+        assert "command-denied" not in states(bea.get(url(name, prefix="/a/"))), name
+    assert "command-denied" in states(bea.get(url("keys", prefix="/")))
+    assert "command-denied" in states(bea.get(url("history", prefix="/")))
+
+
+def test_export_of_a_watch_marks_the_ranges_that_it_leaves_out(bea, monkeypatch) -> None:
+    monkeypatch.setattr("console.pages.watch.scope.RANGES_MAX", 2)
+    lines = map(json.loads, bea.get(url("watch_export")).content.splitlines())
+    assert {"gap": "too many ranges", "range": "/one"} in list(lines)
