@@ -449,6 +449,8 @@ def test_snapshot_schedule_requires_stored_credentials(cluster, olga, monkeypatc
     monkeypatch.setenv("KEYDECK_ENCRYPTION_KEY", Fernet.generate_key().decode())
     cluster.asks_sign_in = True
     cluster.save()
+    olga.is_admin = True  # the cluster's authentication is disabled
+    olga.save()
     browser = browser_of(olga)
     session = browser.session
     remember(session, cluster, PersonalCredentials("olga", "hers"))
