@@ -206,9 +206,11 @@ def _delete_unneeded_objects(
         is_abandoned = series.head.time < now - ABANDONED_SECONDS and not series.problems
         if name in needed_after:
             _delete_before(target, name, *needed_after[name])
+            if any(snapshot.series == name for snapshot in deleted):
+                _delete_losses(target, name, before=needed_after[name][0])
         elif name in was_restorable or is_abandoned:
             delete_series(target, series)
-    for folder in (format.SNAPSHOTS, format.HEADS, format.LOSSES):
+    for folder in (format.SNAPSHOTS, format.HEADS):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
 
 
@@ -250,6 +252,7 @@ def delete_series(target: Target, series: Series) -> None:
         if snapshot.series == series.name:
             target.delete(snapshot.name)
     _delete_before(target, series.name, math.inf, math.inf)
+    _delete_losses(target, series.name, before=math.inf)
     for file in format.list_users(target, series.name):
         target.delete(file.name)
     for folder in (format.CHANGES, format.COMPACTIONS, format.USERS):
@@ -259,7 +262,7 @@ def delete_series(target: Target, series: Series) -> None:
 
 
 def _delete_before(target: Target, series: str, revision: float, compacted: float) -> None:
-    """Delete the changes, compactions, losses and users that are needed only before the oldest kept
+    """Delete the changes, compactions and users that are needed only before the oldest kept
     snapshot. That snapshot has `revision` and the compact revision `compacted`."""
     deleted = []
     for file in format.list_changes(target, series, also_damaged=True):
@@ -272,15 +275,18 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
-    for loss in format.list_losses(target):
-        if loss.series == series and loss.end.revision < revision:
-            target.delete(loss.name)
     earlier_users = _user_changes_before(target, series, revision)
     if earlier_users:
         needed = earlier_users[-1]
         for users in format.list_users(target, series):
             if users.index < needed.index:
                 target.delete(users.name)
+
+
+def _delete_losses(target: Target, series: str, before: float) -> None:
+    for loss in format.list_losses(target):
+        if loss.series == series and loss.end.revision < before:
+            target.delete(loss.name)
 
 
 def _user_changes_before(target: Target, series: str, revision: float) -> list[UsersFile]:

@@ -166,6 +166,17 @@ def test_missing_changes_are_not_taken_for_an_idle_time(target, tmp_path: Path, 
             value(target, **moment)
 
 
+def test_noted_loss_splits_its_period_and_expires_with_its_snapshot(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path))
+    series = write_series(target, T, range(2, 11), snapshots=[2, 8])
+    changes_file(tmp_path, 5).unlink()
+    format.write_loss(target, format.Loss(series, format.Point.at(4, T + 20)))
+    parts = read_catalog(target).newest().split_at_losses(format.list_losses(target))
+    assert [(first.revision, end.revision) for first, end in parts] == [(2, 4), (8, 10)]
+    apply_retention(target, Retention(seconds=60), T + 86400)
+    assert not format.list_losses(target)
+
+
 def test_time_between_the_head_and_a_later_snapshot_is_refused(target: Target) -> None:
     origin = format.list_origins(target)[0]
     format.write_head(target, origin, format.Head(6, T + 45, 6))
