@@ -66,7 +66,7 @@ def certificate_steps(machine: Machine, client: Client, app: Application) -> lis
     else:
         app = _with_existing_user(client, app)
         means = "its existing password" if app.uses_password else "any certificate for that name"
-        user = _keep(f"the user {app.name}, who signs in with {means}")
+        user = _keep(f"the user {app.name}, who authenticates with {means}")
     if app.prefixes:
         _refuse_shared_role(client, app.name)
     _refuse_shared_directory(app.directory)
@@ -94,7 +94,7 @@ def _check_arguments(app: Application) -> None:
         raise CommandFailed("Keydeck itself uses the user root: choose another name")
     if "" in app.prefixes:
         raise CommandFailed(
-            "--prefix is empty, which would give access to all keys: name a prefix such as /app/"
+            "--prefix is empty, which would give access to all keys: specify a prefix such as /app/"
         )
     if app.is_root and app.prefixes:
         raise CommandFailed("--root gives access to all keys: choose either --root or --prefix")
@@ -121,7 +121,9 @@ def _with_existing_user(client: Client, app: Application) -> Application:
     # The API reports whether a user has a password only in the error of a failed sign-in.
     has_password = _sign_in_error(client, app.name, secrets.token_hex()) != NoPasswordUser.message
     if app.uses_password and not has_password:
-        raise CommandFailed(f"the user {app.name} signs in with a certificate: choose another name")
+        raise CommandFailed(
+            f"the user {app.name} authenticates with a certificate: choose another name"
+        )
     if app.is_root and has_password and not app.uses_password:
         raise CommandFailed(
             f"the user {app.name} has a password, which would give full access. Choose another "

@@ -220,7 +220,7 @@ def _existing_backup(machine: Machine, backup: Mapping[str, str]) -> tuple[dict[
     except BackupError as error:
         advice = "Mount the storage here" if directory_of(backup) else "Set the AWS_* variables"
         raise CommandFailed(
-            f"this machine can't continue the cluster's backup: {error}. {advice}, or name a "
+            f"this machine can't resume the cluster's backup: {error}. {advice}, or specify a "
             "location with --backup"
         ) from None
     directory = directory_of(backup)

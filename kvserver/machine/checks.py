@@ -141,6 +141,6 @@ def check_replaceable(machine: Machine, authorities: Authorities) -> None:
         if machine.variables("server").get(name):
             raise CommandFailed(
                 f"{machine.etc}/server.env sets {name}, but this command needs the member's files "
-                f"in {machine.data}. Stop the member, move its files back there (the log to "
+                f"in {machine.data}. Stop the member, move its files back there (the WAL to "
                 "member/wal) or mount their disk there, and then remove the line"
             )

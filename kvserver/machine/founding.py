@@ -125,7 +125,7 @@ def founding_steps(machine: Machine, state: State) -> list[Step]:
 
     steps = services.leave_other_cluster(machine, state)
     if machine.has_data or machine.find_state():
-        text = f"Stop the old member, and set its data aside in {machine.old_data}"
+        text = f"Stop the old member, and move its data to {machine.old_data}"
         steps.append(Step(text, replace_old_member))
     return [*steps, *starting_steps(machine, state)]
 

@@ -199,7 +199,7 @@ def _existing_cluster_steps(machine: Machine, state: State, request: InitRequest
     return [
         *steps,
         *services.console_machine_steps(machine, {}),
-        Step(f"Continue the backup to {settings.backup_url}", continue_backup),
+        Step(f"Resume the backup to {settings.backup_url}", continue_backup),
     ]
 
 

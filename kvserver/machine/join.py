@@ -178,9 +178,9 @@ def _refuse_to_lose_writes(machine: Machine, invited: Settings) -> None:
             writes = f"writes that the restore didn't know of ({revisions})"
     raise CommandFailed(
         f"this machine was a member of the cluster {record.cluster_id:x}, and has {writes}. "
-        f"Joining doesn't copy them to the cluster {invited.cluster_id:x}. To join anyway and set "
-        "the data aside, add --discard-writes. To look at the data first, see `kvctl guide alerts "
-        "two-clusters`"
+        f"Joining doesn't copy them to the cluster {invited.cluster_id:x}. To join anyway and "
+        f"move the data to {machine.old_data}, add --discard-writes. To look at the data first, "
+        "see `kvctl guide alerts two-clusters`"
     )
 
 
@@ -237,7 +237,7 @@ def _membership_steps(
         steps.append(Step("Start the member", partial(services.start, machine, services.MEMBER)))
         return steps + removals(plan.remove_last)
     if (machine.data / "member").exists() or machine.system.is_running(services.MEMBER):
-        steps.append(Step(f"Set the old data aside in {machine.old_data}", stop_and_set_data_aside))
+        steps.append(Step(f"Move the old data to {machine.old_data}", stop_and_set_data_aside))
     if plan.staying_members:
         # The leader sends the data, and the old member's data may be the reason for replacing it.
         for member in plan.remove_last:

@@ -66,17 +66,17 @@ def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
             )
     others = sorted(voters - {state.address})
     if not others:
-        effects.append("This is the last member, so the cluster ends.")
+        effects.append("This is the last member, so retiring it shuts down the cluster.")
     effects += _losses(machine)
     if not (others and health.has_quorum):
         effects.append(
-            "  - the keys of the CAs. Unless another machine or a saved invitation has them, all "
-            "applications will need new certificates"
+            "  - the private keys of the CAs. Unless another machine or a saved invitation has "
+            "them, all applications will need new certificates"
         )
     notes = []
     if others and settings.console_address == state.address:
         notes.append(
-            "The console and the backup ran here. To continue them, run `keydeck init` on "
+            "The console and the backup ran here. To start them again, run `keydeck init` on "
             f"{' or '.join(others)}."
         )
     if health.has_quorum and 0 < len(others) < 3:
@@ -87,24 +87,27 @@ def plan_leave(machine: Machine, *, is_forced: bool) -> Departure:
 def _local_steps(machine: Machine) -> list[Step]:
     return [
         Step("Stop the services, and remove their units", partial(services.uninstall, machine)),
-        Step(f"Set the data aside in {machine.old_data}", machine.set_data_aside),
-        Step(f"Delete the keys and settings in {machine.etc}", machine.delete_keys),
+        Step(f"Move the data to {machine.old_data}", machine.set_data_aside),
+        Step(f"Delete the TLS keys and settings in {machine.etc}", machine.delete_keys),
     ]
 
 
 def _losses(machine: Machine) -> list[str]:
     lines = [
-        "Its data is set aside, but these can't be recovered:",
+        f"Its data is moved to {machine.old_data}, but these can't be recovered:",
         f"  - the certificates and settings in {machine.etc}, including your changes",
     ]
     if machine.variables("console"):
-        lines.append("  - the console's key, which its saved credentials and alert recipients need")
+        lines.append(
+            "  - the console's encryption key, which its saved credentials and alert recipients "
+            "need"
+        )
     return lines
 
 
 def _old_keys(machine: Machine) -> list[str]:
     return [
-        f"{directory} has the keys of an earlier cluster. Delete it if it is unused."
+        f"{directory} has the TLS keys of an earlier cluster. Delete it if it is unused."
         for directory in machine.old_settings()
     ]
 

@@ -172,10 +172,11 @@ def init_command(
 def invite_command(machine: Machine, is_dry_run: bool) -> None:
     """Write an invitation for `keydeck join` or `keydeck restore` to a pipe or a file.
 
-    It has the keys of the cluster's CAs, so it gives access to all data. It doesn't expire."""
+    The invitation contains the private keys of the cluster's CAs, so it gives access to all data.
+    It doesn't expire."""
     invitation = invite(machine)
     if is_dry_run:
-        print("The invitation would have the keys of both CAs, and these settings:")
+        print("The invitation would have the private keys of both CAs, and these settings:")
         print(f"  Members    {', '.join(invitation.settings.addresses)}")
         print(f"  Backup     {invitation.settings.backup_url or 'none'}")
         print(f"  Variables  {', '.join(invitation.settings.server_variables) or 'none'}")
@@ -206,7 +207,8 @@ def invite_command(machine: Machine, is_dry_run: bool) -> None:
     "--discard-writes",
     "discards_writes",
     is_flag=True,
-    help="join although this machine has writes that the cluster lacks; they are set aside",
+    help="join although this machine has writes that the cluster lacks; its data is moved to "
+    "/var/lib/keydeck/server/set-aside",
 )
 @DRY_RUN
 def join_command(machine: Machine, is_dry_run: bool, **options: Any) -> None:
@@ -248,7 +250,7 @@ def _read_invitation(path: str) -> Invitation:
     "--password",
     "uses_password",
     is_flag=True,
-    help="sign in with a password, which clients of the JSON gateway need on etcd",
+    help="authenticate with a password, which clients of the JSON gateway need on etcd",
 )
 @DRY_RUN
 def certificate_command(
@@ -309,7 +311,7 @@ def alias_command(
     "--local",
     "is_local",
     is_flag=True,
-    help="continue with this machine's data after a lost quorum",
+    help="recover the cluster from this machine's data after a lost quorum",
 )
 @click.option(
     "--invitation",
@@ -366,7 +368,7 @@ def restore_command(
     invitation = _read_invitation(invitation_path) if invitation_path else invite(machine)
     if invitation_path and not source:
         raise CommandFailed(
-            "name the backup or the snapshot to restore, because the backup may have moved. On "
+            "specify the backup or the snapshot to restore, because the backup may have moved. On "
             f"{local(invitation.created_at):%Y-%m-%d}, it was: "
             f"{invitation.settings.backup_url or 'none'}"
         )
@@ -392,10 +394,11 @@ def _require_confirmation(question: str) -> None:
 @YES
 @DRY_RUN
 def leave_command(machine: Machine, is_forced: bool, is_confirmed: bool, is_dry_run: bool) -> None:
-    """Retire this machine: remove its member, stop the services, and delete the keys.
+    """Retire this machine: remove its member, stop the services, and delete its TLS keys.
 
-    The command says what can't be recovered, and asks for confirmation. The data is set aside.
-    Afterwards, `keydeck init` or `keydeck join` works here again."""
+    The command says what can't be recovered, and asks for confirmation. The member's data is moved
+    to /var/lib/keydeck/server/set-aside, not deleted. Afterwards, `keydeck init` or `keydeck join`
+    works here again."""
     with machine.locked():
         departure = plan_leave(machine, is_forced=is_forced)
         print(*departure.effects, sep="\n")

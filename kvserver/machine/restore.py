@@ -197,7 +197,7 @@ class OldCluster:
                 f"{COPY_ADVICE}\n"
                 "  To replace a lost member, use `keydeck join --replace`.\n"
                 "  To finish an interrupted restore, run `keydeck init` on its machine.\n"
-                f"  To give up the cluster's current data, first run {STOP} on all members."
+                f"  To discard the cluster's current data, first run {STOP} on all members."
             )
         if running.keys() - {self._address}:
             raise CommandFailed(
@@ -356,5 +356,5 @@ def _continued_backup(
         try:
             return backups.chosen_backup(machine, settings)
         except CommandFailed as problem:
-            print(f"Warning: The backup can't continue: {problem}.")
+            print(f"Warning: The backup can't be resumed: {problem}.")
     return {}

@@ -116,8 +116,8 @@ def open_source(machine: Machine, source: Source, backup: Mapping[str, str]) -> 
     location = source.location or backup.get("BACKUP_URL")
     if not location:
         raise CommandFailed(
-            "no backup is known: name a backup or a snapshot file, or add --local to continue "
-            "with this machine's data"
+            "no backup is known: specify a backup or a snapshot file, or add --local to recover "
+            "the cluster from this machine's data"
         )
     if "://" not in location and not os.path.exists(location):
         raise CommandFailed(f"{location} doesn't exist: check the path, and mount its storage")

@@ -212,7 +212,7 @@ def leave_other_cluster(machine: Machine, state: State) -> list[Step]:
             machine.system.stop(unit)
         machine.set_settings_aside()
 
-    return [Step(f"Set the other cluster's settings aside as {machine.etc}.until-TIME", leave)]
+    return [Step(f"Move the other cluster's settings to {machine.etc}.until-TIME", leave)]
 
 
 def install(machine: Machine, state: State) -> Step:

@@ -109,7 +109,7 @@ def decrypt(value: bytes, authorities: Authorities) -> Settings | None:
     except (validation.InvalidSetting, *MALFORMED) as error:
         print(
             f"Warning: Ignoring invalid settings in {SETTINGS_KEY}: {error}. They were written "
-            "with the keys of the CAs, so these keys may have leaked.",
+            "with the private keys of the CAs, so these keys may have leaked.",
             file=sys.stderr,
         )
         return None
@@ -214,5 +214,5 @@ def _parse(text: str) -> dict[str, Any]:
 def _key_pair(values: dict[str, str]) -> KeyPair:
     pair = KeyPair(values["certificate"].encode(), values["key"].encode())
     if load_certificate(pair) is None:
-        raise ValueError("the key doesn't match the certificate")
+        raise ValueError("the private key doesn't match the certificate")
     return pair

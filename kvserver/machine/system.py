@@ -190,7 +190,7 @@ class System:
             except OSError as error:
                 raise CommandFailed(
                     f"this machine has no route to {other} ({os_reason(error)}): check the "
-                    "network, or name this machine's address with --address"
+                    "network, or specify this machine's address with --address"
                 ) from None
             return str(probe.getsockname()[0])
 

@@ -233,7 +233,7 @@ def test_invalid_or_conflicting_arguments_are_refused(member) -> None:
     member.keydeck(SHOP)
     for name in ("mail", "chat"):
         member.keydeck(f"certificate {name} --prefix /{name}/ --password")
-    member.refuses("certificate shop --password", "signs in with a certificate")
+    member.refuses("certificate shop --password", "authenticates with a certificate")
     member.refuses("certificate mail --root", "has a password")
     member.refuses("certificate mail -o shop", "another user")
     member.refuses("certificate mail -o chat", "a password that")

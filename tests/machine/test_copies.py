@@ -211,7 +211,7 @@ def test_leave_on_a_copy_of_a_machine_keeps_the_original(systems) -> None:
     m1, m2, copy, _ = systems
     m1.keydeck(f"init {m1.address}")
     m2.keydeck("join", m1.invitation())
-    m1.refuses("leave", "the console's key")
+    m1.refuses("leave", "the console's encryption key")
     m2.refuses("leave", f"retires the member m2 ({m2.address})")
     shutil.copytree(m2.root, copy.root, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.tmp"))
     assert "It stays in the cluster" in copy.keydeck("leave --yes")

@@ -361,7 +361,7 @@ def test_forced_leave_deletes_every_key_and_keeps_the_data(installed, systems) -
     machine.write(machine.console_data / "console/encryption-key", "hidden")
     machine.write(machine.data / "member/wal/0.wal", "")
     installed.refuses("leave --yes", "add --force")
-    installed.refuses("leave --force", "the keys of the CAs")
+    installed.refuses("leave --force", "the private keys of the CAs")
     installed.keydeck("leave --force", "y\n")
     files = [path for path in installed.root.rglob("*") if path.is_file()]
     assert {path.name for path in files} == {"0.wal", "keydeck.conf", "keydeck.lock"}

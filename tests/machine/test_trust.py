@@ -95,7 +95,7 @@ def test_services_can_enter_a_directory_of_settings_made_by_hand(installed: Loca
 
 def test_shared_location_without_a_backup_is_not_given_to_the_service(installed, tmp_path) -> None:
     settings = replace(installed.machine.state.settings, backup={"BACKUP_URL": f"{tmp_path}/.ssh"})
-    with pytest.raises(CommandFailed, match="can't continue the cluster's backup"):
+    with pytest.raises(CommandFailed, match="can't resume the cluster's backup"):
         backups.chosen_backup(installed.machine, settings)
     services.save_settings(installed.machine, settings)
     installed.keydeck("refresh")
