@@ -269,8 +269,11 @@ def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Fin
         advice = "Run kvctl doctor again while clients are writing."
         yield Finding("latency-unknown", Severity.OK, "Disks", summary, advice)
     elif names := _lacking_samples(samplers, "commit"):
-        summary = f"The logs are fast enough, but too few database commits have ended ({names})."
-        advice = "Unless --backend-batch-interval explains that, check the disk and the processor."
+        summary = (
+            "WAL fsync latency is normal, but too few database commits have completed to measure "
+            f"commit latency ({names})."
+        )
+        advice = "Unless --backend-batch-interval explains that, check the disk and the CPU load."
         yield Finding("latency-unknown", Severity.OK, "Disks", summary, advice)
     elif any(sampler.readings for sampler in samplers):
         yield Finding("latency", Severity.OK, "Disks", "The disks are fast enough at the moment.")

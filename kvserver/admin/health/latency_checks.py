@@ -18,8 +18,8 @@ HANGING_COMMIT_SECONDS = 10.0
 ROUND_TRIPS_PER_ELECTION_TIMEOUT = 10
 HEARTBEATS_PER_ELECTION_TIMEOUT = 10
 SLOW_WRITE_FINDINGS = frozenset({"slow-fsync", "slow-commit", "commit-hangs"})
-DISK_ACTIONS = {"fsync": "Writing the log to disk", "commit": "Committing to the database"}
-DISK_ADVICE = "Check whether its disk is slow or shared, or whether it lacks processor time."
+DISK_ACTIONS = {"fsync": "Writing the WAL to disk", "commit": "Committing to the database"}
+DISK_ADVICE = "Check whether its disk is slow or shared, or whether it lacks CPU time."
 """A member's timings of its disk include the time for which it waits for a processor."""
 
 
@@ -29,7 +29,7 @@ def check_hanging_commits(members: Sequence[Member], leader: Member | None) -> I
             advice = DISK_ADVICE
             if member is leader and len(members) > 1:
                 advice += (
-                    " It is the leader, so all writes stop unless the commit ends soon. "
+                    " It is the leader, so all writes stop unless the commit completes soon. "
                     "`kvctl move-leader` lets another member take over."
                 )
             yield Finding(
@@ -100,7 +100,7 @@ def check_round_trips(members: Sequence[Member]) -> Iterator[Finding]:
                 f"{member.label} has slow round trips",
                 f"Round trips from {member.label} to other members take {bound_ms / 2:.0f} to "
                 f"{bound_ms:.0f} ms.",
-                "Check the network and the members' processor load. If the distance explains it, "
+                "Check the network and the members' CPU load. If the distance explains it, "
                 + remedy,
                 members=(member,),
             )

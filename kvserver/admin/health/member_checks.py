@@ -43,7 +43,7 @@ NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
     Cause.CREDENTIALS: FindingTemplate(
         "credentials-rejected",
         "Credentials rejected",
-        "Signing in to {names} failed",
+        "Authentication with {names} failed",
         "Check the user name and password.",
     ),
     Cause.CERTIFICATE: FindingTemplate(
@@ -256,7 +256,7 @@ def check_raft(
             summary = f"{name} is {row.raft_lag + status.applied_lag} entries behind."
             advice = "Compare its disk and CPU load with those of the other members."
             if row.is_stuck:
-                summary += " Its log has stopped."
+                summary += " Its Raft log has stopped advancing."
                 advice = (
                     "Unless it is receiving a snapshot, check whether its disk hangs, and whether "
                     "large packets get lost on the way to it, as they do with a wrong MTU."
@@ -330,8 +330,8 @@ def check_versions(members: Sequence[Member]) -> Iterator[Finding]:
         if {status.server for status in statuses} >= {Server.KEYDECK, Server.ETCD}:
             advice = (
                 "This is expected during a move from etcd. Keep one etcd member until you are "
-                "sure that you won't go back. When the last etcd member is gone, the cluster's "
-                "version rises, and going back is harder."
+                "sure that you won't migrate back. When the last etcd member is gone, the "
+                "cluster's version rises, and migrating back is harder."
             )
         else:
             advice = (

@@ -281,7 +281,7 @@ def _check_caught_up(health: Health, row: MemberHealth) -> list[Check]:
         )
         return [Check("caught-up", False, text, is_required=False)]
     share = _synced_percent(health, row)
-    text = f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % is required"
+    text = f"It has {share} % of the leader's Raft log; {IN_SYNC_PERCENT} % is required"
     return [_check_usable(row), Check("caught-up", share >= IN_SYNC_PERCENT, text)]
 
 

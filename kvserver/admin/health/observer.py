@@ -305,7 +305,7 @@ class Observer:
     ) -> list[EndpointResult]:
         """Sign in and repeat the Status requests. If signing in fails, return `results` with that
         error in the affected results."""
-        failure = CallFailed(Code.UNAVAILABLE, "signing in needs a quorum", "", was_sent=False)
+        failure = CallFailed(Code.UNAVAILABLE, "authentication needs a quorum", "", was_sent=False)
         if has_quorum:
             try:
                 self._transport.forget_token()

@@ -34,7 +34,7 @@ def check_quorum(
     stalled = [row for row in voters if row.is_stalled]
     if stalled and has_member_list and running - len(stalled) < quorum(total):
         summary = (
-            f"Writes fail: the log of {member_names(stalled)} has stalled, "
+            f"Writes fail: the WAL of {member_names(stalled)} has stalled, "
             "and too few other members are known to work."
         )
         advice = (
@@ -138,7 +138,7 @@ def _lost_quorum(
         effect = "Either the quorum is lost, or these members are cut off from a working majority."
     advice = (
         f"Check {missing}: start stopped members, and repair the network to running ones. "
-        "Only if a majority is permanently lost, continue with the data of a remaining member or "
+        "Only if a majority is permanently lost, recover the cluster from a remaining member or "
         "restore a backup."
     )
     return Finding("quorum-lost", Severity.DANGER, title, f"{cause} {effect}", advice)

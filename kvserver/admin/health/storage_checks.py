@@ -53,12 +53,15 @@ def check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> I
             is_defragmenting_enough(status.db_in_use_bytes, status.db_quota_bytes)
             for status in statuses
         ):
-            advice = "Defragment, and disarm the alarm. That makes enough room, and loses nothing."
+            advice = (
+                "Defragment, and disarm the alarm. That frees enough space under the quota, and "
+                "loses nothing."
+            )
         else:
             revision = max(status.revision for status in statuses)
             advice = (
                 "Defragment, and disarm the alarm. That loses nothing. If the alarm returns, "
-                f"discard the history with `{COMPACT_COMMAND} {revision}`, and repeat both steps. "
+                f"compact the history with `{COMPACT_COMMAND} {revision}`, and repeat both steps. "
                 "If it still returns, delete keys or raise --quota-backend-bytes."
             )
         yield Finding("database-full", Severity.DANGER, "Database full", summary, advice, command)
@@ -100,7 +103,7 @@ def check_database(
         summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
         if not is_defragmenting_enough(in_use_bytes, quota_bytes):
             advice += (
-                " If it stays almost full, raise --quota-backend-bytes, or discard the history "
+                " If it stays almost full, raise --quota-backend-bytes, or compact the history "
                 f"with `{COMPACT_COMMAND} {revision}` and defragment again."
             )
         yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)

@@ -100,7 +100,7 @@ async def test_disks_are_not_called_fast_without_a_finished_commit(
 @pytest.mark.parametrize("latency", ["fsync", "commit"])
 def test_advice_for_slow_writes_names_the_disk_and_the_processor(latency: str) -> None:
     [finding] = health_of([replace(responding(1), p99_seconds={latency: 0.1})]).problems
-    assert "disk" in finding.advice and "processor" in finding.advice
+    assert "disk" in finding.advice and "CPU" in finding.advice
     assert "disk" not in finding.title
 
 
