@@ -60,12 +60,12 @@ VARIABLES = {
         "`https://ops.example.com`, separated by commas.",
     ),
     "KEYDECK_SESSION_HOURS": Variable(
-        "10", "The number of hours after sign-in at which a session ends."
+        "10", "The number of hours after sign-in at which a session expires."
     ),
     "KEYDECK_OIDC_ISSUER": Variable(
         "",
         "The issuer URL of the OpenID Connect provider for single sign-on. At the provider, "
-        "register the console's page `login/sso/end` as the redirect URL.",
+        "register the console's page `login/sso/end` as the redirect URI.",
     ),
     "KEYDECK_OIDC_CLIENT_ID": Variable("", "The console's client ID at the provider."),
     "KEYDECK_OIDC_CLIENT_SECRET": Variable("", "The console's client secret at the provider."),
@@ -80,13 +80,13 @@ VARIABLES = {
     "KEYDECK_CLUSTER_CERTIFICATES": Variable(
         "",
         "A directory with the files `ca.crt`, `tls.crt` and `tls.key`, which the console uses to "
-        "connect to the cluster of `serve --endpoints`. The console reloads the files when they "
-        "change. If the new files are invalid, it keeps the previous certificates.",
+        "connect to the cluster given with `serve --endpoints`. The console reloads the files when "
+        "they change. If the new files are invalid, it keeps the previous certificates.",
     ),
     "KEYDECK_CLUSTER_ID": Variable(
         "",
-        "The hexadecimal ID of the cluster of `serve --endpoints`. `keydeck init`, `join` and "
-        "`restore` set this variable. If it is set, the console's instructions use these "
+        "The hexadecimal ID of the cluster given with `serve --endpoints`. `keydeck init`, `join` "
+        "and `restore` set this variable. If it is set, the console's instructions use these "
         "commands, and the console doesn't print the admin's password at its first start.",
     ),
     "KEYDECK_FORMER_ENDPOINTS": Variable(
@@ -102,8 +102,8 @@ VARIABLES = {
     ),
     "KEYDECK_BACKUP_URL": Variable(
         "",
-        "The directory or S3 URL to which `kvctl backup run` backs up the cluster of `serve "
-        "--endpoints`. The console monitors that backup, and restores keys from it.",
+        "The directory or S3 URL to which `kvctl backup run` backs up the cluster given with "
+        "`serve --endpoints`. The console monitors that backup, and restores keys from it.",
     ),
     "KEYDECK_MANAGED_CLUSTER": Variable(
         "",

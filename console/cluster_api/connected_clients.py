@@ -87,7 +87,7 @@ def _error(cluster: Cluster, error: CallFailed) -> ClusterError:
     Without a quorum, signing in times out and the call is sent without a token. The server then
     reports a missing user. That is misleading, so the missing quorum is reported instead."""
     if error.message == UserEmpty.message and cluster.user_name:
-        return Unreachable("UNAVAILABLE", "signing in needs a quorum", error.endpoint)
+        return Unreachable("UNAVAILABLE", "authentication needs a quorum", error.endpoint)
     return domain_error(error)
 
 

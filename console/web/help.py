@@ -28,7 +28,7 @@ AREAS: dict[str, tuple[str, ...]] = {
     "watch": (
         "Changes as they happen, newest first, in the ranges listed at the top. Click a key to "
         "compare the old and the new value in a new tab.",
-        "After a lost connection, the watch continues where it stopped. If the cluster has "
+        "After a lost connection, the watch resumes where it stopped. If the cluster has "
         "compacted the changes in between, a row says so. If changes arrive too fast to display, "
         "a notice above the list links to them. The export includes them, and isn't filtered by "
         "author or field.",
@@ -36,7 +36,7 @@ AREAS: dict[str, tuple[str, ...]] = {
     "locks": (
         "Each client that joins a lock or election through an etcd client library creates "
         "a key with its lease. The oldest key holds the lock; when "
-        "its lease ends, the next one follows.",
+        "its lease expires or is revoked, the next one follows.",
     ),
     "leases": (
         "A lease is a countdown that a client keeps renewing. When it expires or is revoked, all "
@@ -77,8 +77,8 @@ AREAS: dict[str, tuple[str, ...]] = {
         "command and the result.",
     ),
     "clusters": (
-        "Connections to clusters. Passwords and keys are stored encrypted and never displayed. A "
-        "read-only connection rejects every write.",
+        "Connections to clusters. Passwords and TLS keys are stored encrypted and never displayed. "
+        "A read-only connection rejects every write.",
     ),
     "alerts": (
         "An alert fires when a cluster has a problem for about 30 seconds, a scheduled backup "
@@ -127,7 +127,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "highest value in its period. Requests and errors include the console's health checks.",
         "Request latency is measured in the member, without the network's delay. Before etcd "
         "3.7, every transaction counts as a write.",
-        "Slow disk syncs or round trips delay every write. If the processor is busy, look at the "
+        "Slow disk syncs or round trips delay every write. If the CPU is busy, look at the "
         "requests and watchers.",
     ),
     "clients": (
@@ -139,8 +139,8 @@ PAGES: dict[str, tuple[str, ...]] = {
         "loads.",
     ),
     "end_client": (
-        "Ends a connection or a single watch. Nothing in the cluster changes, and the client can "
-        "connect again.",
+        "Closes a connection or cancels a single watch. Nothing in the cluster changes, and the "
+        "client can connect again.",
     ),
     "key": (
         "One key with its value and origin. The first decoder that fits shows the value; you can "
@@ -163,7 +163,9 @@ PAGES: dict[str, tuple[str, ...]] = {
     "revision": (
         "All changes of one write. A transaction has one revision, however many keys it changes.",
     ),
-    "lease": ("The keys that are deleted when this lease ends, and its remaining time.",),
+    "lease": (
+        "The lease's remaining time, and the keys that are deleted when it expires or is revoked.",
+    ),
     "free_space": (
         "Compaction removes old versions, which can't be read, watched or restored afterwards. "
         "Defragmentation returns free pages to the file system, and loses nothing.",

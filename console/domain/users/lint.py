@@ -152,7 +152,7 @@ def _role_findings(directory: Directory) -> Iterator[Finding]:
             continue
         if role.name.lower() in GUESTS:
             what = (
-                f"Clients that don't sign in don't get the role {name}. "
+                f"Clients that don't authenticate don't get the role {name}. "
                 "Only etcd v2 worked that way."
             )
             remedy = "Delete it unless users need it."
@@ -186,7 +186,7 @@ def _user_findings(directory: Directory) -> Iterator[Finding]:
             yield Finding("root-no-role", WARN, what, "Grant it the root role.", user=ROOT)
             continue
         if not user.roles:
-            what = "This user has no role, so it can sign in but not access any key."
+            what = "This user has no role, so it can authenticate but not access any key."
             remedy = "Grant it a role, or delete it."
             yield Finding("no-roles", NOTE, what, remedy, user=user.name)
         if user.is_admin and len(user.roles) > 1:

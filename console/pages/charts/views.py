@@ -282,7 +282,7 @@ def cluster_charts(slot_samples: list[SlotSample], span: TimeSpan) -> list[Chart
     return [
         Chart("Requests per second", "", by_member("requests_per_second")),
         Chart(
-            "Log writes (fsync, 99th percentile)",
+            "WAL writes (fsync, 99th percentile)",
             "ms",
             by_member("fsync_ms"),
             SLOW_THRESHOLDS["fsync"],
@@ -314,14 +314,14 @@ def member_charts(slot_samples: list[SlotSample], span: TimeSpan) -> list[Chart]
 
     requests = [line("Requests", "requests_per_second"), line("Errors", "errors_per_second")]
     durations = [line("Reads", "read_ms"), line("Writes", "write_ms")]
-    syncs = [line("Log", "fsync_ms"), line("Database", "commit_ms")]
+    syncs = [line("WAL", "fsync_ms"), line("Database", "commit_ms")]
     peers = [line("All peers", "peer_ms")]
     return [
         Chart("Requests and errors per second", "", requests),
         Chart("Request latency (99th percentile)", "ms", durations),
         Chart("Disk syncs (99th percentile)", "ms", syncs),
         Chart("Round trips to peers (99th percentile)", "ms", peers, SLOW_THRESHOLDS["network"]),
-        Chart("Processor", "%", [line("Share of one core", "cpu_percent")]),
+        Chart("CPU", "%", [line("Share of one core", "cpu_percent")]),
         Chart("Memory", "bytes", [line("Resident", "memory_bytes")]),
         Chart("Watchers", "", [line("Watchers", "watchers")]),
     ]

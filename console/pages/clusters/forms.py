@@ -130,7 +130,9 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
                 " generated it, first set a new one under Access, or enter another user.",
             )
         if bool(data.get("tls_certificate")) != self._has_tls_key(data):
-            self.add_error("tls_certificate", "Enter both the client certificate and its key.")
+            self.add_error(
+                "tls_certificate", "Enter both the client certificate and its private key."
+            )
         for name in ("tls_ca", "tls_certificate"):
             if "PRIVATE KEY-----" in data.get(name, ""):
                 self.add_error(name, "Remove the private key: this field isn't stored encrypted.")

@@ -252,7 +252,10 @@ def undo_put(request: WriteRequest) -> HttpResponse:
         return redirect(key_url(request.cluster, name))
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # a put fails if its lease is missing (spec/kv.md P2)
-            messages.error(request, f"{show(name)}: its lease has ended, so nothing was undone.")
+            messages.error(
+                request,
+                f"{show(name)}: its lease has expired or was revoked, so nothing was undone.",
+            )
             return redirect(key_url(request.cluster, name))
         return cluster_error(request, error, f"Undoing the write to {show(name)}", **page)
     if not written.is_done:

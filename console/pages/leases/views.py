@@ -143,9 +143,11 @@ def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
     ):
         renewed = request.writer.renew_lease(numeric_id)
         row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
-        row.detail = "the lease has ended" if renewed.is_gone else ""
+        row.detail = "the lease has expired or was revoked" if renewed.is_gone else ""
     if renewed.is_gone:
-        messages.error(request, f"Lease {numeric_id:x} has ended and can't be renewed.")
+        messages.error(
+            request, f"Lease {numeric_id:x} has expired or was revoked, so it can't be renewed."
+        )
     else:
         messages.success(
             request,

@@ -134,7 +134,7 @@ def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
         when = "in a moment" if is_scan else "after the current step"
         messages.info(request, f"The job stops {when}.")
     else:
-        messages.info(request, f"Job {job_row.pk} has already ended.")
+        messages.info(request, f"Job {job_row.pk} is no longer running.")
     return redirect("job", request.cluster.slug, job_row.pk)
 
 

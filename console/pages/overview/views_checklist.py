@@ -88,7 +88,7 @@ def _steps(request: ConsoleRequest) -> list[ChecklistItem]:
         step(
             "enable_auth",
             "Enable authentication",
-            "Require clients to sign in.",
+            "Require clients to authenticate.",
             lambda: auth.is_enabled(reader),
         ),
     ]

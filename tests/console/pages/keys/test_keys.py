@@ -565,7 +565,7 @@ def test_undo_of_a_deletion_explains_that_the_lease_has_ended(as_editor, store, 
     post_to(as_editor, prefix, "delete_key", {"base": store.put(prefix, b"v", lease)})
     page = listed(as_editor)
     store.client.revoke_lease(lease)
-    assert "lease has ended" in toast(as_editor.get(undo(as_editor, page).url), "error")
+    assert "lease has expired" in toast(as_editor.get(undo(as_editor, page).url), "error")
     assert store.get(prefix) is None
 
 

@@ -45,7 +45,7 @@ def test_member_page_charts_the_recorded_metrics(as_viewer, cluster, store, pref
         store.put(prefix, b"v")
         record(cluster, Reader(cluster).health(), int(time()) - age_seconds)
     titles = [title.split()[0] for title in texts(member_page(as_viewer), "figcaption")]
-    assert titles == ["Requests", "Request", "Disk", "Processor", "Memory", "Watchers"]  # no peers
+    assert titles == ["Requests", "Request", "Disk", "CPU", "Memory", "Watchers"]  # no peers
     sample = cluster.samples.latest("second")
     assert sample.requests_per_second > 0 and sample.memory_bytes > 2**20
 
