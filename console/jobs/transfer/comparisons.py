@@ -131,6 +131,7 @@ def from_file(
     deletes: bool,
     attaches: bool,
     restores: bool = False,
+    source_prefix: str = "",
 ) -> Differences:
     """Yield the differences that import the plan's source file, whose keys are under `prefix`.
 
@@ -139,7 +140,7 @@ def from_file(
     `deletes` is false.
 
     `kind` is the file's format. With `restores`, a key that has no lease in the file loses its
-    current lease."""
+    current lease. `source_prefix` is the prefix that copied keys had in their source."""
     name = parse(prefix)
     may_attach = _lease_checker(reader) if attaches else _no_lease
     seen: set[bytes] = set()
@@ -157,9 +158,8 @@ def from_file(
                 found = difference(None, now, _no_lease)
                 yield found.under(name) if found else None
     elif not seen:
-        raise BadPlan(
-            f"the source has no keys under {prefix}" if prefix else "the source has no keys"
-        )
+        where = f" under {source_prefix}" if source_prefix else ""
+        raise BadPlan(f"the source has no keys{where}")
 
 
 def to_revision(

@@ -76,6 +76,16 @@ class RestoreForm(Form):
         focused = after_prefix if self["prefix"].value() else "prefix"
         self.fields[focused].widget.attrs["autofocus"] = True
 
+    def clean_revision(self) -> str:
+        """Return the text. Raises `ValidationError` if it is given for a snapshot."""
+        revision: str = self.cleaned_data["revision"]
+        if revision and self.cleaned_data.get("source", "").startswith("snapshot:"):
+            raise forms.ValidationError(
+                "A snapshot provides the keys as they were when it was taken. Leave this field "
+                "empty, or choose another source."
+            )
+        return revision
+
     def clusters(self) -> list[tuple[str, str]]:
         """Return the clusters to offer as the source, as (value, label)."""
         cluster = self.request.cluster

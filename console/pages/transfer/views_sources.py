@@ -213,7 +213,12 @@ def _preview_copy(
         fields["target"] = show(target)
     kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
     arguments = {"prefix": show(target), "deletes": deletes}
-    file_arguments = {"kind": "ndjson", "attaches": is_restore, "restores": is_restore}
+    file_arguments = {
+        "kind": "ndjson",
+        "attaches": is_restore,
+        "restores": is_restore,
+        "source_prefix": show(prefix),
+    }
     facts = PlanFacts(kind, "", "from_file", arguments | file_arguments, folder=show(target))
     facts.form_url = page_url(request.cluster, f"{kind}_keys", **fields)
     keys_text = show(prefix) or "all keys"

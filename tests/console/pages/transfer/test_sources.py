@@ -135,12 +135,27 @@ def test_prefix_is_restored_from_a_snapshot_by_entering_it_once(
     assert values(prefix) == {b"lost": b"1", b"changed": b"1", b"later": b"2"}
 
 
+@pytest.mark.parametrize("route", ["restore_keys", "copy_keys"])
+def test_snapshot_with_a_revision_is_refused(as_admin, put, prefix, route) -> None:
+    revision = put("key", b"old")
+    put("key", b"new")
+    as_admin.post(reverse("save_snapshot", args=["one"]))
+    source = f"snapshot:{Snapshot.objects.get().name}"
+    page = ask(as_admin, route, source=source, prefix=prefix, revision=revision)
+    assert errors(page) == {"revision"}
+
+
 def test_earlier_revision_is_copied_elsewhere(as_editor, put, prefix) -> None:
     revision = put("a/key", b"old")
     put("a/key", b"new")
     fields = {"prefix": prefix + b"a", "target": prefix + b"b/", "revision": revision}
     apply(as_editor, ask(as_editor, "copy_keys", **fields))
     assert values(prefix + b"b") == {b"/key": b"old"}
+
+
+def test_copy_of_an_empty_folder_names_the_source_prefix(as_editor) -> None:
+    page = ask(as_editor, "copy_keys", prefix="/prdo/", target="/staging/")
+    assert problem(page) == "The source has no keys under /prdo/."
 
 
 def test_copy_from_an_invalid_source_is_rejected(as_editor, put, prefix) -> None:
