@@ -143,6 +143,11 @@ class Search:
         return self._last < self._first
 
     @property
+    def has_more(self) -> bool:
+        """Whether the period has revisions that are still stored, but haven't been read."""
+        return self.unread >= self._first
+
+    @property
     def first_counted(self) -> int:
         """The oldest revision that `count` may include."""
         return max(self._first, self._recent_start)
@@ -161,7 +166,7 @@ class Search:
         newest = self.newest
         compacted = self._compacted
         address = query_pairs(request, "at", "older")
-        has_more = self.unread >= self._first
+        has_more = self.has_more
         context: dict[str, Any] = {
             "is_approximate": self._is_approximate,
             "has_more": has_more,

@@ -103,7 +103,9 @@ def _last_deletions(request: ConsoleRequest, prefix: bytes) -> HttpResponse:
         search = Search(request, prefix_range(prefix), 0)
         batch = next(filter(None, search.batches()), [])
         entries = [entry for entry in batch if entry.deletions]
-        has_searched_all = search.unread < FIRST_WRITE_REVISION
+        # Compacted revisions can hide more deletions. But if none was found, nothing suggests that
+        # the folder ever existed.
+        has_searched_all = search.unread < FIRST_WRITE_REVISION if entries else not search.has_more
     context = {
         "prefix": prefix,
         "range": prefix_range(prefix),

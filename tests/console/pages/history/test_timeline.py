@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from console.cluster_api import events, timeline
+from console.cluster_api import Reader, events, timeline
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import AuditRow
@@ -459,7 +459,21 @@ def test_deleted_keys_leads_to_the_keys_that_it_has_not_checked(
     assert values(store, prefix, b"abc") == [b"new", b"new", b"old"]
 
 
-@pytest.mark.parametrize("situation", ["few", "many", "far apart", "compacted"])
+def test_deleted_keys_says_above_the_table_that_earlier_deletions_may_follow(
+    as_editor, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr("console.pages.history.views_range.DELETED_KEYS_MAX", 2)
+    store.compact(store.put_all({prefix + name: b"v" for name in (b"a1", b"a2", b"b1", b"b2")}))
+    for part in (b"a", b"b"):
+        send(store, Delete(prefix + part, prefix_end(prefix + part)))
+    page = history(as_editor, prefix, show="deleted")
+    remark, _table = select(page, "[data-state=earlier-deletions][data-incomplete], table.deleted")
+    last_page = as_editor.get(select(remark, "a")[0]["href"])
+    assert texts(last_page, "table.deleted th a") == [show(prefix + b"a1"), show(prefix + b"a2")]
+    assert "earlier-deletions" not in states(last_page)
+
+
+@pytest.mark.parametrize("situation", ["few", "many", "far apart", "partly compacted"])
 def test_emptied_folder_leads_to_restoring_all_of_its_keys(
     as_editor, store, prefix, monkeypatch, situation
 ) -> None:
@@ -469,16 +483,30 @@ def test_emptied_folder_leads_to_restoring_all_of_its_keys(
     before = store.put_all({prefix + bytes([name]): b"v" for name in names})
     for name in names:
         store.delete(prefix + bytes([name]))
-    if situation == "compacted":
-        store.compact(store.revision())
+    if situation == "partly compacted":
+        store.compact(store.revision() - 1)
     url = f"/c/one/history?prefix={show(prefix)}"
     offer = as_editor.get(url, headers={"HX-Target": "last-deletions"})
     assert select(offer, "[data-incomplete]") or situation == "few"
     form = follow(as_editor, offer.text.join(["<main>", "</main>"]), "Restore the whole folder")
     assert select(form, "[name=prefix]")[0]["value"] == show(prefix)
-    if situation != "compacted":  # then only a backup has the keys
+    if situation != "partly compacted":  # then only a backup has all keys
         apply(as_editor, ask(as_editor, "restore_keys", prefix=prefix, revision=before))
         assert values(store, prefix, names) == [b"v"] * len(names)
+
+
+@pytest.mark.parametrize("is_search_complete", [True, False])
+def test_mistyped_prefix_offers_no_restore_after_a_compaction(
+    as_editor, store, prefix, monkeypatch, is_search_complete
+) -> None:
+    store.compact(store.put(prefix + b"prod/a", b"1"))
+    store.put(prefix + b"prod/a", b"2")
+    newest = store.put(prefix + b"prod/a", b"3")
+    if not is_search_complete:
+        monkeypatch.setattr(Reader, "recent_start", lambda *_: newest)
+    url = f"/c/one/history?prefix={show(prefix)}prdo/"
+    offer = as_editor.get(url, headers={"HX-Target": "last-deletions"})
+    assert texts(offer, "a") == ([] if is_search_complete else ["View deleted keys"])
 
 
 def test_restore_previous_undoes_both_halves_of_a_move_together(as_editor, store, prefix) -> None:
