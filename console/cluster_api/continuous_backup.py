@@ -20,6 +20,7 @@ from django.conf import settings
 from console.cluster_api import conversion
 from console.cluster_api.client_pool import CHECK_SECONDS, clients
 from console.cluster_api.personal_credentials import with_stored_user
+from console.domain.disk_space import RESERVE_BYTES
 from console.domain.records import Key
 from console.models import Cluster
 from kvserver import backup
@@ -34,8 +35,12 @@ def _target_numbers(directory: Path) -> list[int]:
     return sorted(int(path.name) for path in directory.glob("*/") if path.name.isdecimal())
 
 
+def _open(url: str) -> backup.Target:
+    return backup.open_target(url, reserve_bytes=RESERVE_BYTES)
+
+
 def _target(directory: Path, number: int) -> backup.Target:
-    return backup.open_target(str(directory / str(number)))
+    return _open(str(directory / str(number)))
 
 
 def _targets(directory: Path) -> list[backup.Target]:
@@ -84,7 +89,7 @@ class ConnectionRunner(backup.Runner):
 def periods(cluster: Cluster) -> list[backup.Period]:
     """Return the restorable periods of all targets. The newest one is last."""
     if cluster.backup_url:
-        return list(backup.read_catalog(backup.open_target(cluster.backup_url)).periods)
+        return list(backup.read_catalog(_open(cluster.backup_url)).periods)
     targets = _targets(directory_of(cluster))
     return [period for target in targets for period in backup.read_catalog(target).periods]
 

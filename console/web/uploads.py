@@ -9,7 +9,6 @@ pieces of the same upload."""
 
 from __future__ import annotations
 
-import shutil
 from contextlib import suppress
 from typing import Any
 
@@ -18,11 +17,9 @@ from django.core.files.uploadedfile import UploadedFile
 from django.http import HttpRequest, HttpResponse, JsonResponse
 
 from console.domain.byte_size import bytesize
+from console.domain.disk_space import room_in
 from console.jobs import partial_uploads
 from console.web.forms import Form
-
-FREE_BYTES_MIN = 64 * 2**20
-"""The disk space that uploads leave for the console's database."""
 
 
 class _Upload(Form):
@@ -54,7 +51,7 @@ def receive_piece(request: HttpRequest, bytes_max: int) -> HttpResponse:
             partial_uploads.create(path)
         if not path.exists() or offset > path.stat().st_size:
             return _error("The upload has expired. Try again.", 409)
-        if shutil.disk_usage(path).free < size_bytes - offset + FREE_BYTES_MIN:
+        if not room_in(path.parent).fits(size_bytes - offset):
             path.unlink()
             return _error("The console's disk doesn't have enough free space for this file.", 507)
         with path.open("r+b") as file:

@@ -48,8 +48,9 @@ WRITE_SECONDS_MIN = 30
 class Bucket:
     """A `Target` in an S3 bucket. `Target` describes the methods and their errors."""
 
-    def __init__(self, url: str, options: Mapping[str, str]) -> None:
+    def __init__(self, url: str, options: Mapping[str, str], reserve_bytes: int = 0) -> None:
         self.url = url
+        self.reserve_bytes = reserve_bytes
         config: Any = dict(options)
         client: Any = dict(TIMEOUTS)
         config["disable_bulk_delete"] = True  # some servers, such as Google's, lack it

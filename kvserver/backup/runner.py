@@ -24,12 +24,14 @@ from kvserver.backup.errors import Damaged, ForeignBackup, TargetError
 from kvserver.backup.leases import LeaseReader
 from kvserver.backup.policy import RETRY_SECONDS, Policy, backoff
 from kvserver.backup.progress import FAILURES, Progress, warning_if_slow
+from kvserver.backup.recording import Sample
 from kvserver.backup.retention import apply_retention
 from kvserver.backup.series_writer import SeriesWriter, UnreadLeases
 from kvserver.backup.source import Source
 from kvserver.backup.target import Target
 from kvserver.backup.threads import in_thread, wait_until
 from kvserver.errors import BackupError
+from kvserver.storage.temporary import NoRoom
 
 TTL_READ_PAUSE_SECONDS = 0.005
 """The pause between two rounds of reading TTLs. It is short, because a TTL can be read only while
@@ -159,9 +161,10 @@ class Runner:
             return False
         return await self._expire(self.source.clock.wall(), count_max=1)
 
-    async def _expire(self, now: float, count_max: int | None = None) -> bool:
-        """Apply the retention, and return whether a snapshot was deleted."""
-        owners = {self.policy.restored_from, *map(format.cluster_of, self._own_series)}
+    async def _expire(self, now: float, count_max: int | None = None, cluster_id: int = 0) -> bool:
+        """Apply the retention, and return whether a snapshot was deleted. `cluster_id` identifies
+        the cluster if no series has begun yet."""
+        owners = {cluster_id, self.policy.restored_from, *map(format.cluster_of, self._own_series)}
         retention = self.policy.retention
         return bool(
             await in_thread(apply_retention, self.target, retention, now, count_max, owners)
@@ -179,9 +182,7 @@ class Runner:
         await self._refuse_second_writer(catalog)
         sample = await in_thread(self.source.sample)
         await in_thread(self.source.check_access, sample)
-        place = await in_thread(
-            lineage.find_place, self.source, catalog, sample, self.policy.restored_from
-        )
+        place = await self._find_place(catalog, sample)
         name = format.new_series(catalog.next_number, place.timeline, sample.cluster_id)
         self._own_series.add(name)
         if self._writer:
@@ -196,6 +197,17 @@ class Runner:
         reason = await self._writer.run(name, place, sample, self.stopping)
         if not self.stopping.is_set():
             log.warning("the recording is interrupted, because %s", reason)
+
+    async def _find_place(self, catalog: Catalog, sample: Sample) -> lineage.Place:
+        """Compare the cluster with the backup. If there is no disk space for the comparison, apply
+        the retention, because expired snapshots may be using that space."""
+        try:
+            return await in_thread(
+                lineage.find_place, self.source, catalog, sample, self.policy.restored_from
+            )
+        except NoRoom:
+            await self._expire(self._trusted_time(), cluster_id=sample.cluster_id)
+            raise
 
     async def _note_gap(self, catalog: Catalog, place: lineage.Place) -> None:
         await in_thread(catalog.newest().note_loss)

@@ -10,7 +10,6 @@ import errno
 import io
 import os
 import re
-import shutil
 import stat
 import tempfile
 from collections.abc import Hashable, Iterator, Mapping
@@ -36,6 +35,9 @@ class Target(Hashable, Protocol):
 
     url: str
     """The location for messages. It has no credentials."""
+    reserve_bytes: int
+    """The local disk space that the backup's files and their temporary copies leave free. With 0,
+    the files may fill their disk, and the copies leave the default reserve of `Room`."""
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         """Yield the full name and the size in bytes of each object in `folder` whose full name
@@ -55,14 +57,16 @@ class Target(Hashable, Protocol):
         """Delete an object if it exists."""
 
 
-def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
+def open_target(
+    url: str, options: Mapping[str, str] | None = None, *, reserve_bytes: int = 0
+) -> Target:
     """Return the target at a path or a `file://` or `s3://` URL, without accessing it.
     Raises `TargetError` for an invalid URL.
 
     An object store's credentials come from the environment or from `options`, which are obstore's
     configuration keys, such as `access_key_id`. The URL's query can set `endpoint` and `region`."""
     if url and not re.match(r"\w+:", url):  # a mistyped URL must not become a directory
-        return Directory(Path(url))
+        return Directory(Path(url), reserve_bytes)
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -76,14 +80,14 @@ def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
             "environment variables"
         )
     if parts.scheme == "file" and parts.path and not parts.netloc and not query:
-        return Directory(Path(unquote(parts.path)))
+        return Directory(Path(unquote(parts.path)), reserve_bytes)
     if parts.scheme != "s3" or not parts.netloc or ":" in parts.netloc:
         raise TargetError("a backup URL must be a directory or s3://BUCKET/PREFIX")
     try:
         from kvserver.backup.bucket import Bucket  # obstore is optional
     except ImportError:
         raise TargetError("s3:// needs the package obstore: pip install '.[backup]'") from None
-    return Bucket(f"s3://{parts.netloc}{parts.path}", {**query, **(options or {})})
+    return Bucket(f"s3://{parts.netloc}{parts.path}", {**query, **(options or {})}, reserve_bytes)
 
 
 class Directory:
@@ -92,8 +96,9 @@ class Directory:
     Files are synced to disk, and only their owner can read them. The local store of the obstore
     library guarantees neither, so it isn't used."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, reserve_bytes: int = 0) -> None:
         self.url = str(root)
+        self.reserve_bytes = reserve_bytes
         self._root = root.absolute()
         self._written: tuple[os.stat_result, Path] | None = None
         """The root directory's `stat` at the last write, and the file that was written."""
@@ -128,7 +133,7 @@ class Directory:
             try:
                 with os.fdopen(descriptor, "wb") as stored:
                     self._give_to_folder_owner(descriptor, path.parent)
-                    shutil.copyfileobj(file, stored)
+                    self._copy(file, stored)
                     stored.flush()
                     system.sync(descriptor)
                 os.replace(partial, path)
@@ -137,6 +142,12 @@ class Directory:
                 raise
             _sync(path.parent)
             self._written = root, path
+
+    def _copy(self, file: BinaryIO, stored: BinaryIO) -> None:
+        while chunk := file.read(1 << 20):
+            if self.reserve_bytes:
+                Room(self.url, self.reserve_bytes).check(len(chunk))
+            stored.write(chunk)
 
     def _make_directory(self, path: Path) -> None:
         if not path.exists():
@@ -191,6 +202,8 @@ class Directory:
         try:
             self._check_root()
             yield
+        except NoRoom as error:
+            raise TargetError(str(error)) from None
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
             if error.errno == errno.EROFS:
@@ -211,11 +224,11 @@ def temporary_space() -> Iterator[None]:
 
 
 @contextmanager
-def temporary_file() -> Iterator[BinaryIO]:
+def temporary_file(target: Target) -> Iterator[BinaryIO]:
     """Yield a file without a name in the temporary directory. A write raises `NoRoom` instead of
-    using the disk's reserve. Errors of the caller's other files aren't converted."""
+    using the reserve of `target`. Errors of the caller's other files aren't converted."""
     with temporary_space():
-        raw = _TemporaryFile()
+        raw = _TemporaryFile(target.reserve_bytes)
     with io.BufferedRandom(raw) as file:
         yield file
 
@@ -226,8 +239,8 @@ def _unnamed_descriptor() -> int:
 
 
 class _TemporaryFile(io.FileIO):
-    def __init__(self) -> None:
-        self._room = Room(temporary_directory())
+    def __init__(self, reserve_bytes: int) -> None:
+        self._room = Room(temporary_directory(), reserve_bytes)
         super().__init__(_unnamed_descriptor(), "r+b")
 
     def write(self, data: Any) -> int:

@@ -69,34 +69,42 @@ def _set_sqlite_directory(directory: str) -> None:
 
 
 class Room:
-    """The free space of a directory, less a reserve for other programs. On a disk that is already
-    almost full, the reserve is half of the free space.
+    """The free space of a directory, less a reserve for other programs.
 
-    Create it before writing: a reserve that was computed again would shrink with every write."""
+    A program that writes again and again, such as the console, passes a fixed `reserve_bytes`. The
+    default suits a single command: on a disk that is already almost full, it is half of the free
+    space. Create the object before writing, or that reserve would shrink with every write."""
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, reserve_bytes: int = 0) -> None:
         self.directory = directory
-        self._reserve_bytes = min(SNAPSHOT_DISK_RESERVE_BYTES, self._free_bytes() // 2)
+        self._wanted_reserve_bytes = reserve_bytes or SNAPSHOT_DISK_RESERVE_BYTES
+        self._reserve_bytes = reserve_bytes or min(
+            SNAPSHOT_DISK_RESERVE_BYTES, self.free_bytes() // 2
+        )
 
     def fits(self, size_bytes: int) -> bool:
-        return size_bytes <= self._free_bytes() - self._reserve_bytes
+        return size_bytes <= self.free_bytes() - self._reserve_bytes
 
     def check(self, size_bytes: int = 0) -> None:
         """Raise `NoRoom` unless the next `size_bytes` of a file of unknown size fit."""
         if not self.fits(size_bytes):
             raise NoRoom(self.directory)
 
-    def _free_bytes(self) -> int:
+    def require(self, size_bytes: int) -> None:
+        """Raise `NoRoom`, with the missing amount, unless a file of `size_bytes` fits."""
+        if not self.fits(size_bytes):
+            raise self.shortage(size_bytes)
+
+    def shortage(self, size_bytes: int) -> NoRoom:
+        """Return the error for `size_bytes` that don't fit."""
+        missing_bytes = size_bytes + self._wanted_reserve_bytes - self.free_bytes()
+        return NoRoom(self.directory, max(missing_bytes, 0))
+
+    def free_bytes(self) -> int:
+        """Return the free space, including the reserve."""
         return shutil.disk_usage(self.directory).free
 
 
 def require_room(directory: str, size_bytes: int) -> None:
     """Raise `NoRoom` unless `size_bytes` more fit into `directory`."""
-    if not Room(directory).fits(size_bytes):
-        raise no_room(directory, size_bytes)
-
-
-def no_room(directory: str, size_bytes: int) -> NoRoom:
-    """Return the error for `size_bytes` that don't fit into `directory`."""
-    missing_bytes = size_bytes + SNAPSHOT_DISK_RESERVE_BYTES - shutil.disk_usage(directory).free
-    return NoRoom(directory, max(missing_bytes, 0))
+    Room(directory).require(size_bytes)

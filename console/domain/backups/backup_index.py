@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from glob import escape
 from pathlib import Path
 
+from console.domain.disk_space import room_in
 from kvserver.client.key_ranges import KeyRange
 
 DIRECTORY = ".index"
@@ -65,7 +66,9 @@ def build(
 
     `pages` yields the snapshot's records, oldest first, as lists of (revision, entry, key). The
     entry is None for a deletion. `on_progress` is called with the number of records so far, and may
-    raise an exception to cancel."""
+    raise an exception to cancel. Raises `NoRoom` if the disk has too little free space."""
+    room = room_in(path.parent.parent)
+    room.check()
     path.parent.mkdir(mode=0o700, exist_ok=True)
     part = path.with_suffix(".part")
     part.unlink(missing_ok=True)
@@ -79,6 +82,7 @@ def build(
             records = 0
             newest_revision = 0
             for page in pages:
+                room.check()
                 for revision, entry, key in page:
                     records += 1
                     newest_revision = revision

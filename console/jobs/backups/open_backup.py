@@ -17,6 +17,7 @@ from console.jobs.backups.snapshot_job import archive
 from console.jobs.worker import JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot
 from kvserver.errors import BackupError
+from kvserver.storage.temporary import NoRoom
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,8 @@ class OpenBackup(Worker):
             )
         except (ArchiveError, BackupError, OSError) as error:
             message = f"The snapshot cannot be opened: {error}."
-            if isinstance(error, BackupError) and uploads.is_upload(file_name):
+            is_invalid = isinstance(error, BackupError) and not isinstance(error, NoRoom)
+            if is_invalid and uploads.is_upload(file_name):
                 archive().remove(f"{self.job.cluster.snapshot_directory}/{file_name}")
                 message += " The uploaded file was removed."
             raise Stopped(message) from None

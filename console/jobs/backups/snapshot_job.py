@@ -22,6 +22,7 @@ from console.cluster_api.maintenance import hashes_now
 from console.cluster_api.snapshots import SnapshotStream, backup_status
 from console.domain.backups import backup_index
 from console.domain.backups.archive import Archive, ArchiveError
+from console.domain.disk_space import RESERVE_BYTES, room_in
 from console.domain.maintenance.plan import majority
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
@@ -202,9 +203,11 @@ class SnapshotJob(Worker):
     def _download(self, member: Member, file: BinaryIO, step: JobStep) -> Stream:
         stream = self.dependencies.stream(member)
         try:
-            self.archive.check_space(2 * stream.total_bytes)  # for the download and its copy
+            room = room_in(self.archive.directory)
+            room.require(2 * stream.total_bytes)  # for the download and its copy
             self.begin(step, stream.total_bytes)
             for chunk in stream:
+                room.check(len(chunk))
                 file.write(chunk)
                 self.count(step, file.tell())
         finally:
@@ -235,7 +238,7 @@ class SnapshotJob(Worker):
 
 
 def _target(folder: str) -> backup.Target:
-    return backup.open_target(str(archive().path(folder)))
+    return backup.open_target(str(archive().path(folder)), reserve_bytes=RESERVE_BYTES)
 
 
 def _error_text(error: Exception) -> str:

@@ -27,10 +27,12 @@ from django.conf import settings
 from django.utils.timezone import now
 
 from console.domain.byte_text import show
+from console.domain.disk_space import room_in
 from console.domain.transfer.differences import BadPlan, Caution, Difference
 from console.models import Job
 from kvserver.admin.batches import Change
 from kvserver.admin.values.secret_masks import labelled
+from kvserver.storage.temporary import Room
 
 PREVIEW_SECONDS = 3600
 APPLIED_SECONDS = 24 * 3600
@@ -38,15 +40,22 @@ PREVIEWS_MAX = 20
 """The number of previews that are kept for one account."""
 KEYS_MAX = 1_000_000
 BYTES_MAX = 2**30
+NO_SPACE = (
+    "the console's disk has too little free space for this preview. Choose fewer keys, or free up "
+    "disk space. Unused previews are deleted after an hour"
+)
 
+# The values have a separate table, because SQLite copies every page that it updates to a journal.
+# Otherwise, selecting all rows could need as much disk space again as the whole plan.
 SCHEMA = """
 CREATE TABLE plan (facts TEXT, included INT, is_applied INT);
 CREATE TABLE rows (
     number INTEGER PRIMARY KEY, kind TEXT, cautions INT, is_selected INT,
     before INT DEFAULT 0, is_written INT DEFAULT 0, name TEXT,
-    origin BLOB, origin_base INT, origin_lease INT, origin_value BLOB,
-    key BLOB, base INT, lease INT, keeps_lease INT, value BLOB
+    origin BLOB, origin_base INT, origin_lease INT,
+    key BLOB, base INT, lease INT, keeps_lease INT
 );
+CREATE TABLE row_values (number INTEGER PRIMARY KEY, origin_value BLOB, value BLOB);
 """
 HAS_UNACCEPTED_CAUTION = "(cautions & ~(SELECT included FROM plan) != 0)"
 """An SQL condition: the row has a `Caution` that the user hasn't accepted with `Plan.include`."""
@@ -192,15 +201,38 @@ class Plan:
         self.source_path.unlink(missing_ok=True)
         self._path.unlink(missing_ok=True)
 
+    def _room(self) -> Room:
+        """Return the disk space for this plan. Deleting keys is a way to free up space, and its
+        plan has no values, so it may use a part of the console's reserve."""
+        if self.facts.kind == Job.Kind.DELETE:
+            return Room(str(self._path.parent))
+        return room_in(self._path.parent)
+
+    def write_source(self, chunks: Iterable[bytes]) -> None:
+        """Store the keys to import or copy. Raises `BadPlan` if they are too large."""
+        room = self._room()
+        self.source_path.touch(mode=0o600)
+        with self.source_path.open("wb") as file:
+            for chunk in chunks:
+                if not room.fits(len(chunk)):
+                    raise BadPlan(NO_SPACE)
+                file.write(chunk)
+                if file.tell() > BYTES_MAX:
+                    raise BadPlan(f"the data exceeds {BYTES_MAX >> 30} GiB: choose a longer prefix")
+
     def fill(self, differences: Iterable[Difference | None]) -> None:
         """Store the result of a comparison, in which None is a key that needs no change. Nothing
         is stored if the comparison fails. Raises `BadPlan` if the result is too large."""
         size = 0
+        room = self._room()
         self.facts.same = 0
         with self._database:
             for count, found in enumerate(differences):
                 if found:
-                    size += sum(change.size_bytes for change in found.changes)
+                    row_bytes = sum(change.size_bytes for change in found.changes)
+                    if not room.fits(row_bytes):
+                        raise BadPlan(NO_SPACE)
+                    size += row_bytes
                 if count >= KEYS_MAX or size > BYTES_MAX:
                     limits = f"{KEYS_MAX:,} keys or {BYTES_MAX >> 30} GiB"
                     raise BadPlan(f"the change involves more than {limits}: choose a longer prefix")
@@ -216,11 +248,11 @@ class Plan:
     def _insert(self, found: Difference) -> None:
         change = found.change
         origin = found.origin
-        origin_columns: tuple[object, ...] = (None, None, None, None)
+        origin_columns: tuple[object, ...] = (None, None, None)
         if origin:
-            origin_columns = (origin.key, origin.base, origin.lease, origin.value)
-        self._database.execute(
-            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            origin_columns = (origin.key, origin.base, origin.lease)
+        inserted = self._database.execute(
+            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 found.kind,
                 int(found.cautions),
@@ -230,19 +262,23 @@ class Plan:
                 change.base,
                 change.lease,
                 change.keeps_lease,
-                change.value,
             ),
+        )
+        self._database.execute(
+            "INSERT INTO row_values VALUES (?, ?, ?)",
+            (inserted.lastrowid, origin.value if origin else None, change.value),
         )
 
     def _rows(self, condition: str, parameters: Any = ()) -> Iterator[Row]:
         """Yield the rows that match the SQL `condition`. Each row is read with a separate query, so
         that the plan's file isn't locked while the caller processes a row."""
         query = f"SELECT number FROM rows WHERE {condition}"
+        row_query = "SELECT * FROM rows JOIN row_values USING (number) WHERE number = ?"
         for wanted in self._database.execute(query, parameters).fetchall():
-            [row] = self._database.execute("SELECT * FROM rows WHERE number = ?", wanted).fetchall()
+            [row] = self._database.execute(row_query, wanted).fetchall()
             number, _, cautions, is_selected, before, is_written, _, *write_columns = row
-            origin, origin_base, origin_lease, origin_value, *change_columns = write_columns
-            key, base, lease, keeps_lease, value = change_columns
+            origin, origin_base, origin_lease, *change_columns = write_columns
+            key, base, lease, keeps_lease, origin_value, value = change_columns
             if origin_value:
                 origin_value = labelled(origin, origin_value)
             if value:

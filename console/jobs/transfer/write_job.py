@@ -140,7 +140,10 @@ class CompareJob(_PlanJob):
     """Computes a plan. It changes no keys."""
 
     def process(self, plan: Plan) -> None:
-        plan.fill(self._with_progress(differences(self.writer, plan)))
+        try:
+            plan.fill(self._with_progress(differences(self.writer, plan)))
+        finally:
+            plan.source_path.unlink(missing_ok=True)
 
     def _with_progress(self, found: Differences) -> Differences:
         for count, difference in enumerate(found, 1):

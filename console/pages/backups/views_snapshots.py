@@ -18,6 +18,7 @@ from console.audit_log import Outcome, client_address, etcdctl_for, note, start_
 from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups import uploads
 from console.domain.backups.archive import read_file
+from console.domain.disk_space import room_in
 from console.domain.roles import Role
 from console.jobs import worker
 from console.jobs.backups import snapshot_job
@@ -69,7 +70,7 @@ def _render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse
         "continuous_form": ContinuousForm(request, initial=_continuous_values(continuous.setting)),
         "found": _other_files(request, {row.file.rpartition("/")[2] for row in rows}),
         "directory": settings.SNAPSHOT_DIR / request.cluster.snapshot_directory,
-        "free_bytes": archive.free_bytes(),
+        "free_bytes": room_in(archive.directory).free_bytes(),
         "upload_bytes_max": settings.UPLOAD_BYTES_MAX,
         "upload_days": uploads.KEPT.days,
         "sources": [row.member for row in health.rows if row.member.reached_at],

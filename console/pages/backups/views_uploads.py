@@ -11,6 +11,7 @@ from django.utils.timezone import now
 from console.audit_log import note
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
+from console.domain.disk_space import room_in
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.backups import open_backup
@@ -19,11 +20,12 @@ from console.jobs.backups.snapshot_job import archive
 from console.models import Job
 from console.pages.backups.forms import file_name_of
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import plain
+from console.web.errors import plain, sentence
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 from console.web.uploads import UploadForm, receive_piece
 from kvserver.backup import TargetError, open_target
+from kvserver.storage.temporary import NoRoom
 
 NO_FILE = "No backup was uploaded"
 NOT_STORED = "The backup couldn't be saved"
@@ -50,11 +52,11 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
         return plain(request, NO_FILE, f"The file is larger than {limit_mib} MiB.", 413)
     name = uploads.name_for(upload.name or "", now())
     try:
-        archive().check_space(size_bytes)
+        room_in(archive().directory).require(size_bytes)
         directory = archive().path(request.cluster.snapshot_directory)
         open_target(str(directory)).write(name, upload)
-    except (ArchiveError, TargetError) as error:
-        return plain(request, NOT_STORED, f"{error}.", 507)
+    except (ArchiveError, NoRoom, TargetError) as error:
+        return plain(request, NOT_STORED, sentence(error), 507)
     detail = f"{size_bytes} bytes, kept until {uploads.ends_at(name):%Y-%m-%d}"
     note(request, "upload backup", name, detail=detail, cluster=request.cluster)
     try:

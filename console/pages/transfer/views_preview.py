@@ -26,7 +26,6 @@ from console.domain.values.diff import Diff, compare_bytes
 from console.jobs import runner, worker
 from console.jobs.transfer.comparisons import Differences, differences
 from console.jobs.transfer.plan import (
-    BYTES_MAX,
     Expired,
     Filter,
     Plan,
@@ -83,7 +82,7 @@ def open_preview(
     with open_plan(create_plan(request.user.pk, facts)) as plan:
         try:
             if source is not None:
-                _write_source(plan, source)
+                plan.write_source(source)
             return _compare(request, plan)
         except BaseException:
             plan.discard()
@@ -99,15 +98,6 @@ def _compare(request: ConsoleRequest, plan: Plan) -> HttpResponse:
         runner.launch_and_wait(job)
         return redirect("key_job", request.cluster.slug, job.pk)
     return redirect("preview", request.cluster.slug, plan.token)
-
-
-def _write_source(plan: Plan, chunks: Iterable[bytes]) -> None:
-    plan.source_path.touch(mode=0o600)
-    with plan.source_path.open("wb") as file:
-        for chunk in chunks:
-            file.write(chunk)
-            if file.tell() > BYTES_MAX:
-                raise BadPlan(f"the data exceeds {BYTES_MAX >> 30} GiB: choose a longer prefix")
 
 
 def _count_rows(plan: Plan, row_filter: Filter | None = None) -> int:

@@ -63,7 +63,7 @@ def test_too_large_file_is_refused_whatever_size_it_declares(as_editor, monkeypa
 
 
 def test_upload_does_not_fill_the_disk(as_editor, monkeypatch) -> None:
-    monkeypatch.setattr("console.web.uploads.FREE_BYTES_MIN", 2**60)
+    monkeypatch.setattr("console.domain.disk_space.RESERVE_BYTES", 2**60)
     assert send(as_editor) == 507
 
 

@@ -25,6 +25,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import numbers, plain, select, states, text_of
+from tests.console.support.small_disk import MIB, SmallDisk
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 
@@ -273,3 +274,13 @@ def test_job_that_opens_a_backup_ends_on_abort_or_console_restart(
     jobs.mark_interrupted()
     job.refresh_from_db()
     assert (job.state, job.steps[0]["state"]) == ("interrupted", "interrupted")
+
+
+def test_opening_an_upload_without_disk_space_says_so_and_keeps_the_file(
+    cluster, olga, directory, monkeypatch
+) -> None:
+    path = save_snapshot(cluster, directory, "upload-20260101T000000Z-x.db")
+    SmallDisk(monkeypatch, directory, 63 * MIB)
+    browser_of(olga).post(reverse("browse_snapshot", args=["one"]) + f"?file={path.name}")
+    assert "too little space" in Job.objects.get(state="stopped").detail
+    assert [file for file in directory.rglob("*") if file.is_file()] == [path]

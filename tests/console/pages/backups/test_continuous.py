@@ -22,10 +22,11 @@ from console.models import Alert, AuditRow, Cluster, ContinuousBackup
 from console.monitoring.alerts import check_backups
 from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
-from kvserver.backup import Policy, format, open_target, read_catalog
+from kvserver.backup import Policy, Retention, format, open_target, read_catalog, save_snapshot
 from tests.backup.helpers import write_series
 from tests.console.support.pages import cell, counts, errors, fact, numbers, states, text_of
 from tests.console.support.previews import apply, effect, problem, values
+from tests.console.support.small_disk import MIB, SmallDisk
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, wait_until
 
@@ -291,6 +292,50 @@ def test_runner_says_that_another_cluster_responds(backups, cluster, caplog) -> 
 def quick_checks(monkeypatch) -> None:
     """Let runners check their backup and apply the retention often."""
     monkeypatch.setattr("kvserver.backup.Policy", partial(Policy, check_seconds=0.2))
+
+
+def test_backup_pauses_with_less_than_64_mib_free_and_then_resumes(
+    backups, cluster, as_admin, store, prefix, tmp_path, monkeypatch
+) -> None:
+    restorable_time(backups, cluster)
+    disk = SmallDisk(monkeypatch, tmp_path, 63 * MIB, is_only_disk=False)
+    revision = store.put(prefix + b"key", b"while the disk was full")
+
+    def is_stored() -> bool:
+        return backup_state(cluster).spans[0].last_revision >= revision
+
+    run_until(backups, lambda: ContinuousBackup.of(cluster).error or is_stored())
+    assert not is_stored()
+    assert "too little space" in text_of(as_admin.get(PAGE), "[data-fact=continuous-failure]")
+    disk.size_bytes += 100 * MIB
+    run_until(backups, lambda: is_stored() and not ContinuousBackup.of(cluster).error)
+    assert len(backup_state(cluster).spans) == 1
+
+
+def test_preview_does_not_download_the_backup_with_less_than_64_mib_free(
+    backups, cluster, as_admin, prefix, tmp_path, monkeypatch
+) -> None:
+    time = restorable_time(backups, cluster)
+    backups.stop()
+    temporary = tmp_path / "temporary"
+    temporary.mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    SmallDisk(monkeypatch, temporary, 63 * MIB, is_only_disk=False)
+    assert f"too little space in {temporary}" in problem(restore(as_admin, prefix, time))
+
+
+def test_days_to_keep_apply_if_the_backup_starts_with_less_than_64_mib_free(
+    backups, cluster, store, prefix, tmp_path, monkeypatch
+) -> None:
+    target = open_target(str(directory_of(cluster) / "1"))
+    for value in (b"1", b"2"):
+        store.put(prefix + b"key", value)
+        save_snapshot(store.client, target)
+    retention = Retention(snapshots=1)
+    monkeypatch.setattr("kvserver.backup.Retention", lambda seconds: retention)
+    SmallDisk(monkeypatch, tmp_path, 63 * MIB)
+    run_until(backups, lambda: "too little space" in ContinuousBackup.of(cluster).error)
+    assert len(read_catalog(target).snapshots) == 1
 
 
 def test_days_to_keep_apply_to_an_earlier_backup_except_its_last_state(

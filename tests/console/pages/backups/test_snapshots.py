@@ -18,7 +18,7 @@ from django.utils.timezone import now
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
 from console.cluster_api.snapshots import SnapshotStream, backup_status
-from console.domain.backups.archive import SPARE_BYTES, Archive, ArchiveError
+from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import scheduler
@@ -43,6 +43,7 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.clock import YEARS, clock_ahead
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, errors, numbers, select, states, text_of
+from tests.console.support.small_disk import MIB, SmallDisk
 from tests.support.members.observations import health_of
 
 
@@ -269,9 +270,9 @@ def test_snapshot_job_can_be_aborted(cluster, olga, directory, monkeypatch) -> N
 def test_snapshot_job_reports_missing_disk_space_before_writing(
     cluster, olga, directory, monkeypatch
 ) -> None:
-    monkeypatch.setattr(Archive, "free_bytes", lambda self: 1000)
+    SmallDisk(monkeypatch, directory, 63 * MIB)
     job = save(cluster, olga, FakeStream([b"a" * 132]))
-    assert (job.state, numbers(job.detail)) == ("stopped", [2 * 132, SPARE_BYTES, 1000])
+    assert job.state == "stopped" and "free up about 5 MB" in job.detail
     assert files(directory) == []
 
 

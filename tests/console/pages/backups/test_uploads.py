@@ -110,9 +110,9 @@ def test_empty_and_too_large_uploads_are_rejected(olga, directory: Path, setting
 def test_upload_to_a_full_disk_is_reported_and_leaves_no_file(
     olga, backup, directory, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.domain.backups.archive.SPARE_BYTES", 10**18)
+    monkeypatch.setattr("console.domain.disk_space.RESERVE_BYTES", 10**18)
     response = send(olga, backup)
-    assert response.status_code == 507 and "are free" in response.text
+    assert response.status_code == 507 and "too little space" in response.text
     assert stored_files(directory) == []
 
 
