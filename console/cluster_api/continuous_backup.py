@@ -12,6 +12,7 @@ If a target can't be read, the functions raise `BackupError` or `OSError`.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 
@@ -104,6 +105,6 @@ def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Momen
     return catalog.find(time=time.timestamp() if time else None, revision=revision)
 
 
-def keys_at(moment: backup.Moment, prefix: bytes) -> list[Key]:
-    found = backup.read_keys(moment, prefix_range(prefix))
-    return [conversion.key(kv, has_value=True) for kv in found]
+def keys_at(moment: backup.Moment, prefix: bytes) -> Iterator[Key]:
+    for kv in backup.iterate_keys(moment, prefix_range(prefix)):
+        yield conversion.key(kv, has_value=True)

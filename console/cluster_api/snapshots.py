@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import chain
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import cluster_errors
@@ -63,12 +64,17 @@ def read(path: str) -> Iterator[list[BackupEntry]]:
         yield [_entry_of(record) for record in page]
 
 
-def keys_under(path: str, prefix: bytes) -> list[Key]:
-    """Return the live keys of a snapshot file that start with `prefix`, in order."""
-    records = (record for page in read(path) for record in page)
-    last = {record.key: record.kv for record in records if record.key.startswith(prefix)}
-    versions = (last[key] for key in sorted(last))
-    return [kv for kv in versions if kv]
+def keys_under(path: str, prefix: bytes) -> Iterator[Key]:
+    """Yield the live keys of a snapshot file that start with `prefix`, in the order of their last
+    changes. The file is read twice, so that the values needn't be kept in memory."""
+    newest = {
+        record.kv.key: record.revision_key
+        for record in chain.from_iterable(backup_records(path))
+        if record.kv.key.startswith(prefix)
+    }
+    for record in chain.from_iterable(backup_records(path)):
+        if newest.get(record.kv.key) == record.revision_key and (key := _entry_of(record).kv):
+            yield key
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:

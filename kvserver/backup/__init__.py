@@ -43,7 +43,7 @@ from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, r
 from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, TargetError
 from kvserver.backup.format import Loss, StoredSnapshot, list_losses, time_text
 from kvserver.backup.policy import Policy
-from kvserver.backup.restore import Restored, read_keys, snapshot_file, write_snapshot
+from kvserver.backup.restore import Restored, iterate_keys, read_keys, snapshot_file, write_snapshot
 from kvserver.backup.retention import Retention, apply_retention, check_deletable, delete_timeline
 from kvserver.backup.runner import Runner
 from kvserver.backup.single import save_snapshot, store_snapshot
@@ -81,6 +81,7 @@ __all__ = [
     "delete_timeline",
     "describe_timeline",
     "find_problems",
+    "iterate_keys",
     "list_losses",
     "listed_problems",
     "open_target",

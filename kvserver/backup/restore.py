@@ -159,12 +159,22 @@ def read_keys(moment: Moment, keys: KeyRange) -> list[kv_pb2.KeyValue]:
     return [current[key] for key in sorted(current)]
 
 
+def iterate_keys(moment: Moment, keys: KeyRange) -> Iterator[kv_pb2.KeyValue]:
+    """Yield the keys of a range as they were at a moment, in the order of their last changes.
+    Unlike `read_keys`, this needs little memory, but it reads the backup twice."""
+    with temporary_space(), open_state(moment) as state:
+        state.log_new_notes(moment)
+        for pairs in state.compacted(moment.revision, moment.revision):
+            for position, record in pairs:
+                kv = kv_pb2.KeyValue.FromString(record)
+                if kv.key and kv.key in keys and not is_tombstone(position):
+                    yield kv
+
+
 def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
     """Yield (revision key, record) for the whole history of a moment, oldest first."""
     with open_state(moment) as state:
-        for note in state.notes:
-            if note not in moment.notes:  # the caller knows only the moment's notes
-                log.warning("%s", note)
+        state.log_new_notes(moment)
         yield from state.history()
 
 
@@ -239,6 +249,12 @@ class State:
         self._room = room
         self._ttls: dict[int, set[int]] = {}
         """The TTLs in seconds that were recorded for each lease ID."""
+
+    def log_new_notes(self, requested: Moment) -> None:
+        """Log the notes that the caller doesn't know, because `requested` lacks them."""
+        for note in self.notes:
+            if note not in requested.notes:
+                log.warning("%s", note)
 
     def tables(self, *, drops_history: bool) -> Iterator[tuple[bytes, Iterable[list[Pair]]]]:
         """Yield the buckets in the order of their names, so the keys come before the leases."""

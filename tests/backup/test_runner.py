@@ -25,6 +25,7 @@ from kvserver.backup import (
     apply_retention,
     find_problems,
     format,
+    iterate_keys,
     open_target,
     read_catalog,
     read_keys,
@@ -100,7 +101,9 @@ def hash_of(moment: Moment) -> int:
 
 
 def assert_equal(client: Client, moment: Moment) -> None:
-    assert read_keys(moment, ALL) == list(client.iterate(revision=moment.revision, page_keys=10))
+    expected = list(client.iterate(revision=moment.revision, page_keys=10))
+    assert read_keys(moment, ALL) == expected
+    assert sorted(iterate_keys(moment, ALL), key=lambda kv: kv.key) == expected
     assert hash_of(moment) == client.hash_kv(moment.revision).hash
 
 

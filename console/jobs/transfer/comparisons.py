@@ -44,6 +44,8 @@ from kvserver.client.key_ranges import KeyRange, after, prefix_range
 NAMES_PER_CALL = 1000
 VALUES_PER_CALL = 64
 """The number of values that one call reads. It is small, because a value may have a megabyte."""
+BLOCK_BYTES = 2 * 2**20
+"""The size of a file's values at which they are compared, even if they are fewer."""
 
 T = TypeVar("T")
 Differences = Iterator[Difference | None]
@@ -60,6 +62,21 @@ def walk(reader: Reader, keys: KeyRange, revision: int, *, has_values: bool) -> 
 def blocks(items: Iterable[T], size: int = VALUES_PER_CALL) -> Iterator[list[T]]:
     rest = iter(items)
     while block := list(islice(rest, size)):
+        yield block
+
+
+def _entry_blocks(entries: Iterable[KeyFileEntry]) -> Iterator[list[KeyFileEntry]]:
+    """Like `blocks`, but a block also ends when its values reach `BLOCK_BYTES`."""
+    block: list[KeyFileEntry] = []
+    size_bytes = 0
+    for entry in entries:
+        block.append(entry)
+        size_bytes += len(entry.value)
+        if len(block) == VALUES_PER_CALL or size_bytes >= BLOCK_BYTES:
+            yield block
+            block = []
+            size_bytes = 0
+    if block:
         yield block
 
 
@@ -145,7 +162,7 @@ def from_file(
     may_attach = _lease_checker(reader) if attaches else _no_lease
     seen: set[bytes] = set()
     with plan.source_path.open("rb") as file:
-        for block in blocks(read_entries(file, kind)):
+        for block in _entry_blocks(read_entries(file, kind)):
             current = reader.keys_at([entry.key for entry in block], 0)
             for entry, now in zip(block, current, strict=True):
                 seen.add(key_digest(entry.key))

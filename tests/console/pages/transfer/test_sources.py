@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from console.cluster_api import Reader
+from console.cluster_api.continuous_backup import directory_of
 from console.domain.byte_text import show
 from console.domain.records import Key
 from console.domain.transfer.differences import Caution
@@ -15,6 +18,7 @@ from console.jobs.transfer import write_job
 from console.models import AuditRow, Cluster, Snapshot
 from kvserver.admin import batches
 from kvserver.admin.history.changes import paired
+from kvserver.backup import open_target, save_snapshot
 from tests.console.support.pages import counts, errors, select, states
 from tests.console.support.previews import (
     apply,
@@ -307,3 +311,27 @@ def test_paired_listings_name_every_key_once(old, now) -> None:
     expected = [(key, old.get(key), now.get(key)) for key in sorted(old | now)]
     found = [(key, a and a.mod_revision, b and b.mod_revision) for key, a, b in paired(*listings)]
     assert found == expected
+
+
+@pytest.mark.parametrize("source", ["snapshot", "continuous"])
+def test_preview_of_a_backup_holds_few_values_in_memory(
+    as_admin, cluster, store, put, prefix, source
+) -> None:
+    for number in range(40):
+        revision = put(str(number), b"v" * 500_000)
+    if source == "snapshot":
+        as_admin.post(reverse("save_snapshot", args=["one"]))
+        fields = {"source": f"snapshot:{Snapshot.objects.get().name}"}
+    else:
+        save_snapshot(store.client, open_target(str(directory_of(cluster) / "1")))
+        fields = {"source": source, "revision": revision}
+    store.delete(prefix + b"7")
+    form = {"prefix": show(prefix), **fields}
+    tracemalloc.start()
+    try:
+        response = as_admin.post(reverse("restore_keys", args=["one"]), form)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert listed(as_admin.get(response["Location"]), prefix) == ["7"]
+    assert peak_bytes < 40 * 500_000
