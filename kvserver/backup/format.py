@@ -320,7 +320,16 @@ def write_changes(
 def read_changes(target: Target, file: ChangesFile) -> Changes:
     """Read a file of changes. Raises `Damaged` if the object is missing or damaged, or
     `TargetError` if the target is unavailable."""
-    header, body = _read(target, file.name)
+    return unpack_changes(download_changes(target, file))
+
+
+def download_changes(target: Target, file: ChangesFile) -> bytes:
+    """Like `read_changes`, but return the compressed data for `unpack_changes`."""
+    return _download(target, file.name)
+
+
+def unpack_changes(compressed: bytes) -> Changes:
+    header, body = _unpack(compressed)
     return Changes(body, header["times_ms"], dict(header["leases"]))
 
 
@@ -466,6 +475,10 @@ def _write(target: Target, name: str, compressed: bytes) -> None:
 
 
 def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
+    return _unpack(_download(target, name))
+
+
+def _download(target: Target, name: str) -> bytes:
     file = io.BytesIO()
     target.read(name, file)
     first_line, _, data = file.getvalue().partition(b"\n")
@@ -476,6 +489,10 @@ def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
     compressed = data[DIGEST_BYTES:]
     if first_line != MAGIC + FORMAT or digest != _digest(name, compressed):
         raise Damaged(f"{name} in {target.url} is damaged: its checksum is wrong")
+    return compressed
+
+
+def _unpack(compressed: bytes) -> tuple[dict[str, Any], bytes]:
     header, _, body = zlib.decompress(compressed).partition(b"\n")
     return json.loads(header), body
 

@@ -25,7 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, reduce
-from itertools import groupby, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
@@ -33,7 +33,7 @@ from google_crc32c import extend as extend_crc
 
 from kvserver.admin.locks import lock_name
 from kvserver.backup import format
-from kvserver.backup.catalog import PARALLEL_READS, Moment
+from kvserver.backup.catalog import Moment
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import ChangesFile, UsersFile, time_text
 from kvserver.backup.target import temporary_file, temporary_space
@@ -63,8 +63,8 @@ UNKNOWN_LOCK_TTL_SECONDS = 60
 """The TTL for a lock's lease if none was recorded; etcd's sessions have the same default. It is
 short, because a lock that outlives its holder blocks all other clients."""
 LISTED_NAMES_MAX = 10
-PARALLEL_SMALL_READS = 32
-SMALL_READS_BYTES_MAX = 512 * 1024
+PARALLEL_DOWNLOADS_MAX = 32
+PARALLEL_DOWNLOAD_BYTES_MAX = 16 * 1024 * 1024
 
 log = logging.getLogger(__name__)
 
@@ -301,15 +301,16 @@ class State:
             reached = file.last
 
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
-        """Yield the content of `files` in order. Several files are read in parallel, because most
-        are small and an object store has a high latency."""
-        read = partial(format.read_changes, self.moment.target)
-        with ThreadPoolExecutor(PARALLEL_SMALL_READS) as pool:
-            while batch := files[:PARALLEL_SMALL_READS]:
-                if sum(file.size_bytes for file in batch) > SMALL_READS_BYTES_MAX:
-                    batch = batch[:PARALLEL_READS]
-                yield from pool.map(read, batch)
-                files = files[len(batch) :]
+        """Yield the content of `files` in order. Several files are downloaded in parallel,
+        because most are small and an object store has a high latency. They are unpacked one at a
+        time, because a small file can hold megabytes of compressed values."""
+        download = partial(format.download_changes, self.moment.target)
+        with ThreadPoolExecutor(PARALLEL_DOWNLOADS_MAX) as pool:
+            while files:
+                totals = accumulate(file.size_bytes for file in files[:PARALLEL_DOWNLOADS_MAX])
+                count = max(1, sum(total <= PARALLEL_DOWNLOAD_BYTES_MAX for total in totals))
+                yield from map(format.unpack_changes, pool.map(download, files[:count]))
+                files = files[count:]
 
     def compacted(self, revision: int, superseded_by: int) -> Iterator[list[Pair]]:
         """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3):

@@ -256,14 +256,14 @@ def test_temporary_copy_leaves_the_reserve_free(url, monkeypatch, revisions, val
 @pytest.mark.parametrize("command", ["get k --backup={}", "backup verify {} --all"])
 def test_reading_stops_if_other_files_use_up_the_room(url, monkeypatch, command: str) -> None:
     disk = SmallDisk(10**9)
-    read_changes = format.read_changes
+    download_changes = format.download_changes
 
     def fill_disk(*arguments):
         disk.size_bytes = 10**7
-        return read_changes(*arguments)
+        return download_changes(*arguments)
 
     monkeypatch.setattr(shutil, "disk_usage", disk.usage)
-    monkeypatch.setattr(format, "read_changes", fill_disk)
+    monkeypatch.setattr(format, "download_changes", fill_disk)
     assert "/tmp: free up space there" in call(*command.format(url).split()).err
 
 

@@ -6,6 +6,7 @@ import io
 import os
 import shutil
 import stat
+import tracemalloc
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from kvserver.backup import (
     delete_timeline,
     find_problems,
     format,
+    iterate_keys,
     open_target,
     read_catalog,
     read_keys,
@@ -583,3 +585,16 @@ def test_other_user_writes_for_the_owner_or_not_at_all(target, tmp_path: Path, m
     system.fchown = lambda _, user, group: owners.append(user)
     target.write("users/new/x", io.BytesIO())
     assert owners == [os.geteuid()] * 3
+
+
+def test_iterating_keys_unpacks_one_file_of_changes_at_a_time(tmp_path) -> None:
+    target = open_target(str(tmp_path))
+    write_series(target, 1000, range(2, 66), [2], "v" * 500_000)
+    moment = read_catalog(target).find()
+    tracemalloc.start()
+    try:
+        assert len(list(iterate_keys(moment, prefix_range(b"")))) == 1
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 12_000_000  # the 32 files have 1 MB each
