@@ -235,6 +235,8 @@ class Sampler:
         responding = responding_endpoints(members)
         configured = set(map(check_endpoint, cluster.endpoint_list))
         health, behind_tunnel = _explain_unreachable(health, configured, state.last)
+        if is_member_busy and not responding:
+            health = _explain_silence(health, configured, state.last)
         if responding and not responding & configured and not is_member_busy:
             health = _with_finding(health, ENDPOINTS_DOWN)
         if dropped := state.revision_drop.check(health, now):
@@ -272,29 +274,43 @@ def _with_finding(health: Health, finding: Finding) -> Health:
     return replace(health, findings=tuple(findings))
 
 
+def _expected_addresses(member: Member, routes: set[str], last: Mapping[int, Member]) -> set[str]:
+    """Return where `member` should respond: at the address where it last did (`last` has that), and
+    at its own URLs if they are among `routes`, the connection's endpoints."""
+    addresses = routes.intersection(member.endpoints)
+    if member.id in last:
+        addresses.add(last[member.id].reached_at)
+    return addresses
+
+
+def _explain_silence(health: Health, routes: set[str], last: Mapping[int, Member]) -> Health:
+    """Report only the defragmentation if the console has no route to any member but the busy one.
+    The defragmentation then explains why nothing is known about the others and about the quorum."""
+    others = [row.member for row in health.rows if row.state is not State.DEFRAGMENTING]
+    if any(_expected_addresses(member, routes, last) for member in others):
+        return health
+    [finding] = [finding for finding in health.findings if finding.id == "member-defragmenting"]
+    return replace(health, findings=(finding,), quorum_finding=finding)
+
+
 def _explain_unreachable(
     health: Health, routes: set[str], last: Mapping[int, Member]
 ) -> tuple[Health, frozenset[int]]:
     """Decide for each running member that the console can't reach whether it hangs or is behind a
     tunnel. Return `health` with a finding about only the former, and the IDs of the latter.
 
-    A member should respond at the address where it last did (`last` has that), and at its own URLs
-    if they are among `routes`, the connection's endpoints. An address at which another member
-    responds now doesn't count, because it is a load balancer or a tunnel."""
+    A member hangs if it is silent at one of its expected addresses. An address at which another
+    member responds now doesn't count, because it is a load balancer or a tunnel."""
     members = [row.member for row in health.rows]
     shared = responding_endpoints(members)
     hanging = []
     behind_tunnel = set()
     for row in health.rows:
         if row.state is State.UNREACHABLE:
-            member = row.member
-            addresses = routes.intersection(member.endpoints)
-            if member.id in last:
-                addresses.add(last[member.id].reached_at)
-            if addresses - shared:
-                hanging.append(member)
+            if _expected_addresses(row.member, routes, last) - shared:
+                hanging.append(row.member)
             else:
-                behind_tunnel.add(member.id)
+                behind_tunnel.add(row.member.id)
     quorum = health.quorum_finding
     if quorum.severity is Severity.OK and not _is_tolerance_known(health, behind_tunnel):
         quorum = replace(quorum, summary="The cluster has a quorum.")

@@ -64,15 +64,11 @@ def diagnose(observation: Observation) -> Health:
     spare_voters = max(0, dependable_count(voters) - quorum(len(voters)))
     has_member_list = all(member.peer_urls for member in members)
     quorum_finding = check_quorum(observation, voters, spare_voters, has_member_list)
-    without_status = list(check_members_without_status(observation, rows))
-    if not statuses and [finding.id for finding in without_status] == ["member-defragmenting"]:
-        # The only known member is busy, which fully explains why the quorum is unconfirmed.
-        quorum_finding = without_status.pop()
     findings = [
         *check_endpoints(observation),
         quorum_finding,
         *check_alarms(alarms, statuses),
-        *without_status,
+        *check_members_without_status(observation, rows),
         *check_links(observation, voters),
         *check_new_connections(rows),
         *check_disks(members),

@@ -268,6 +268,22 @@ def test_only_member_is_recognized_by_its_endpoint_after_a_restart(
     assert [alert.kind for alert in fake.alerts()] == [kind]
 
 
+@pytest.mark.parametrize("is_behind_tunnel", [True, False])
+def test_silent_members_are_reported_during_a_defragmentation_unless_behind_a_tunnel(
+    fake, operator, is_behind_tunnel
+) -> None:
+    interrupt_defragmentation(fake, operator)
+    fake.cluster.endpoints = "http://tunnel:2379" if is_behind_tunnel else "http://m1:2379"
+    fake.cluster.save()
+    fake.members = [
+        silent(number, failure="timed out", endpoints=(f"http://m{number}:2379",))
+        for number in (1, 2, 3)
+    ]
+    kinds = {alert.kind for alert in fake.alerts()}
+    assert "member-defragmenting" in kinds
+    assert (kinds == {"member-defragmenting"}) is is_behind_tunnel
+
+
 def test_overview_shortens_a_long_host_name_in_the_middle(fake, operator) -> None:
     name = "ip-10-120-33-217.eu-central-1.compute.internal-<b>"
     fake.members[0] = replace(responding(1), name=name)
