@@ -9,7 +9,7 @@ the ID of the first cluster that responds, and then uses only endpoints that rep
 client URLs that members advertise are used only for calls to one particular member.
 """
 
-from console.cluster_api.client_pool import check_endpoint, clients
+from console.cluster_api.client_pool import check_endpoint, clients, endpoint_spellings
 from console.cluster_api.errors import (
     Busy,
     ClusterError,
@@ -40,4 +40,5 @@ __all__ = [
     "Writer",
     "check_endpoint",
     "clients",
+    "endpoint_spellings",
 ]

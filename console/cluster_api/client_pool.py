@@ -5,9 +5,10 @@ cluster ID that each endpoint reports is compared with the ID stored in the `Clu
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from django.conf import settings
@@ -141,3 +142,14 @@ def check_endpoint(text: str, *, prefers_tls: bool = False) -> str:
     if prefers_tls and "://" not in text:
         text = f"https://{text}"
     return str(Endpoint.parse(text))
+
+
+def endpoint_spellings(text: str) -> set[str]:
+    """Return a normalised endpoint, and the same endpoint with each IP address of its host. This
+    blocks while the host name is resolved."""
+    endpoint = Endpoint.parse(text)
+    try:
+        found = socket.getaddrinfo(endpoint.host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        found = []
+    return {text, *(str(replace(endpoint, host=str(address[0]))) for *_, address in found)}

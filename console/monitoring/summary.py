@@ -13,9 +13,11 @@ from time import time
 
 from django.db.models import F, Max
 
+from console.cluster_api import check_endpoint
 from console.cluster_api.certificates import Expiry, certificates
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.charts.series import write_rate
+from console.domain.cluster.endpoints import missing_endpoints
 from console.domain.cluster.verdict import Verdict, verdict_for
 from console.models import Cluster, ContinuousBackup, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
@@ -133,6 +135,13 @@ def endpoints_to_add(cluster: Cluster) -> Sequence[str]:
     The result is empty unless the connection depends on one member or has no working endpoint."""
     poll = last_poll(cluster)
     return poll.endpoints_to_add if poll else ()
+
+
+def missing_endpoints_of(cluster: Cluster) -> Sequence[str]:
+    """Return the addresses of all responding voters that the connection lacks."""
+    poll = last_poll(cluster)
+    members = [row.member for row in poll.health.rows] if poll else []
+    return missing_endpoints(members, set(map(check_endpoint, cluster.endpoint_list)))
 
 
 def _can_poll(cluster: Cluster) -> bool:

@@ -4,7 +4,7 @@ In all functions, `configured` has the connection's endpoints, in their normaliz
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from kvserver.admin.health.facts import Member
@@ -17,17 +17,25 @@ def responding_endpoints(members: Sequence[Member]) -> set[str]:
     return reached.union(*(member.also_reached_at for member in members))
 
 
-def sole_member(members: Sequence[Member], configured: set[str]) -> Member | None:
+def sole_member(
+    members: Sequence[Member],
+    configured: set[str],
+    spellings: Callable[[str], set[str]] = lambda endpoint: {endpoint},
+) -> Member | None:
     """Return the member without which the connection would have no working endpoint, or None.
 
     Only a member's own addresses count. An address that no member advertises, or that several do,
-    belongs to a tunnel or a load balancer, which can also lead to another member."""
-    if working := configured & responding_endpoints(members):
-        for member in members:
-            others = (_advertised(other) for other in members if other is not member)
-            if working <= _advertised(member).difference(*others):
-                return member
-    return None
+    belongs to a tunnel or a load balancer, which can also lead to another member. Two endpoints are
+    the same address if they have one of their `spellings` in common."""
+    advertised = [set().union(*map(spellings, _advertised(member))) for member in members]
+    owners = set()
+    for endpoint in configured & responding_endpoints(members):
+        spelled = spellings(endpoint)
+        matches = [index for index, own in enumerate(advertised) if own & spelled]
+        if len(matches) != 1:
+            return None
+        owners.update(matches)
+    return members[owners.pop()] if len(owners) == 1 else None
 
 
 def endpoints_to_add(members: Sequence[Member], configured: set[str]) -> list[str]:
@@ -35,6 +43,11 @@ def endpoints_to_add(members: Sequence[Member], configured: set[str]) -> list[st
     member or has no working endpoint."""
     if configured & responding_endpoints(members) and not sole_member(members, configured):
         return []
+    return missing_endpoints(members, configured)
+
+
+def missing_endpoints(members: Sequence[Member], configured: set[str]) -> list[str]:
+    """Return the addresses of the responding voters that the connection lacks."""
     voters = [member for member in members if member.status and not member.is_learner]
     return [voter.reached_at for voter in voters if voter.reached_at not in configured]
 

@@ -15,7 +15,7 @@ from console.cluster_api.personal_credentials import recall
 from console.cluster_api.probe import probe
 from console.encryption import SecretLost
 from console.models import Account, Cluster
-from console.monitoring.summary import Summary, endpoints_to_add, summaries
+from console.monitoring.summary import Summary, missing_endpoints_of, summaries
 from console.pages.clusters.forms import COLOURS, ClusterForm
 from console.web.access import Who, allow, as_console_admin
 from console.web.layout import page_context
@@ -83,7 +83,8 @@ def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     if request.method == "GET" and "members" in request.GET:  # the link "Use all members"
         if existing.asks_sign_in:
             existing.credentials = recall(request.session, existing)
-        initial["endpoints"] = "\n".join([*existing.endpoint_list, *endpoints_to_add(existing)])
+        missing = missing_endpoints_of(existing)
+        initial["endpoints"] = "\n".join([*existing.endpoint_list, *missing])
     form = ClusterForm.posted(request, instance=existing, initial=initial)
     if form["test"].value():
         return _test_connection(request, form, Cluster.objects.get(pk=existing.pk))

@@ -15,7 +15,13 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError, OutcomeUnknown, check_endpoint, membership
+from console.cluster_api import (
+    ClusterError,
+    OutcomeUnknown,
+    check_endpoint,
+    endpoint_spellings,
+    membership,
+)
 from console.domain.cluster.endpoints import sole_member
 from console.domain.roles import Role
 from console.models import Cluster
@@ -180,7 +186,7 @@ def _check_endpoints(cluster: Cluster, health: Health, row: MemberHealth) -> Che
     configured = set(map(check_endpoint, cluster.endpoint_list))
     return Check(
         "keeps-endpoint",
-        sole_member(forms.members_of(health), configured) is not row.member,
+        sole_member(forms.members_of(health), configured, endpoint_spellings) is not row.member,
         f"The console would lose access, because this connection reaches the cluster only through "
         f"{row.member.label}. A console admin can click “Use all members” to add the addresses of "
         "the other members.",

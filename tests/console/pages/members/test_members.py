@@ -185,10 +185,12 @@ def test_connection_with_one_endpoint_names_the_others(
         clients.close()
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_removal_of_the_only_endpoint_is_refused_until_all_members_are_used(
-    as_operator, as_admin, cluster, three
+    as_operator, as_admin, cluster, three, host
 ) -> None:
-    cluster.endpoints = f"{three[0].client_url}\nhttp://127.0.0.1:{free_port()}"
+    endpoint = three[0].client_url.replace("127.0.0.1", host)
+    cluster.endpoints = f"{endpoint}\nhttp://127.0.0.1:{free_port()}"
     cluster.save()
     before = ids(three)
     removal = page("remove_member", member=before[three[0].name])
