@@ -67,6 +67,9 @@ def start_django(app: Sphinx) -> None:
 def complete_page(app: Sphinx, name: str, source: list[str]) -> None:
     if name == "docs/spec/README":
         source[0] += "\n```{toctree}\n:hidden:\n:glob:\n\n*\n```\n"
+    if name.startswith("docs/spec/"):
+        # The specification is so long that its pages would come before the guides in most searches.
+        source[0] = f"---\nnosearch: true\n---\n{source[0]}"
     if name.startswith("docs/reference/"):
         source[0] = source[0].replace(PLACEHOLDER, generated(Path(name).name))
 

@@ -20,14 +20,8 @@ FILES_DIRECTORY = (
 )
 FILES = ("alerts.yaml", "dashboard.json")
 """The files for Prometheus and Grafana in `FILES_DIRECTORY`, which the chart also uses."""
-PAGES = (
-    "tutorial.md",
-    "guides/*.md",
-    "alerts.md",
-    "python-examples.md",
-    "explanations/*.md",
-    "versions.md",
-)
+CONTENTS = re.compile(r"(?ms)^```\{toctree\}\n(?P<body>.*?)^```")
+"""Matches a group of pages in the site's index."""
 
 
 class Section(NamedTuple):
@@ -40,9 +34,20 @@ class Section(NamedTuple):
     text: str
 
 
+def groups() -> dict[str, list[Path]]:
+    """Return the files of the guides by the titles of their groups, as in the site's sidebar. Pages
+    that are only on the site, such as the generated reference, are left out."""
+    result = {}
+    for match in CONTENTS.finditer((DIRECTORY / "index.md").read_text(encoding="utf-8")):
+        [caption] = re.findall(r"(?m)^:caption: (.+)", match["body"])
+        names = re.findall(r"(?m)^((?:guides/|explanations/)?[\w-]+)$", match["body"])
+        result[caption] = [DIRECTORY / f"{name}.md" for name in names if name != "releasing"]
+    return result
+
+
 def topics() -> dict[str, Path]:
     """Return the file of each guide, by topic."""
-    return {path.stem: path for pattern in PAGES for path in sorted(DIRECTORY.glob(pattern))}
+    return {path.stem: path for paths in groups().values() for path in paths}
 
 
 def anchor_of(heading: str) -> str:
@@ -52,7 +57,7 @@ def anchor_of(heading: str) -> str:
 
 def sections(path: Path) -> list[Section]:
     """Return the sections of a guide, without its comments. The first one is the whole guide."""
-    text = re.sub(r"(?ms)^<!--.*?-->\n+", "", path.read_text(encoding="utf-8"))
+    text = re.sub(r"(?ms)^ *<!--.*?-->\n+", "", path.read_text(encoding="utf-8"))
     # The pattern also matches code blocks, so that a `#` comment in them isn't read as a heading.
     matches = re.finditer(r"(?m)^```(?s:.*?)^```|^(?P<marks>#+) (?P<title>.*)", text)
     headings = [match for match in matches if match["marks"]]

@@ -18,7 +18,10 @@ from kvserver import guides
 
 log = logging.getLogger(__name__)
 SHOWN_HEADER_CHARACTERS_MAX = 260
-GUIDES = {"proxy": "production#put-the-console-behind-nginx", "database": "console#postgresql"}
+GUIDES = {
+    "proxy": "console-setup#put-the-console-behind-nginx",
+    "database": "console-setup#postgresql",
+}
 
 
 class ProxyMiddleware:

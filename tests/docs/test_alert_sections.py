@@ -51,5 +51,5 @@ def test_recipes_that_alerts_link_to_begin_with_clusters_of_keydeck_init() -> No
         sections = guides.sections(guides.topics()[topic])
         [text] = [part.text for part in sections if part.anchor == (anchor or sections[0].anchor)]
         step = re.search(r"(?m)^(\$ )?(kvserver|kvutl|openssl|issue|kvctl member) ", text)
-        if step and topic not in ("production", "kubernetes"):
+        if step and topic not in ("production", "restore", "upgrade", "kubernetes"):
             assert "keydeck init" in text[: step.start()], f"{topic}#{anchor}"

@@ -15,13 +15,13 @@ from tests.support.programs.etcd_binaries import REPOSITORY, etcd_release
 from tests.support.programs.restricted import check_requirements
 from tests.support.programs.tools import system_program
 
-ON_MACHINES = ("kubernetes.md", "production.md")
-"""`tests/kubernetes_node/test_guide.py` and `tests/machine/test_first_year.py` run these guides."""
+ON_MACHINES = ("kubernetes", "install", "production", "restore", "upgrade", "console-setup")
+"""`tests/kubernetes_node/test_guide.py` and the tests in `tests/machine` run these guides."""
 GUIDES = sorted(
-    path for path in REPOSITORY.glob("docs/guides/*.md") if path.name not in ON_MACHINES
+    path for path in REPOSITORY.glob("docs/guides/*.md") if path.stem not in ON_MACHINES
 )
 TUTORIAL = REPOSITORY / "docs/tutorial.md"
-PAGES = [REPOSITORY / "README.md", TUTORIAL, *GUIDES]
+PAGES = [REPOSITORY / "README.md", TUTORIAL, REPOSITORY / "docs/concepts.md", *GUIDES]
 
 
 @pytest.mark.system("guides")

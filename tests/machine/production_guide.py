@@ -1,4 +1,4 @@
-"""Types the commands of the production guide on containers."""
+"""Types the commands of the production guides on containers."""
 
 from __future__ import annotations
 
@@ -7,14 +7,25 @@ import sys
 from pathlib import Path
 from zipfile import ZipFile
 
-from kvserver import __version__
+from kvserver import __version__, guides
 from tests.docs.examples import read_examples
 from tests.machine.containers import Container, Site
 from tests.support.programs.checkout import run
 from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.programs.installation import CONSTRAINTS, installed_wheel
 
-TEXT = (REPOSITORY / "docs/guides/production.md").read_text()
+
+def section(topic: str, anchor: str) -> str:
+    """Return a section of a guide, without the comments for tests."""
+    [text] = [
+        part.text for part in guides.sections(guides.topics()[topic]) if part.anchor == anchor
+    ]
+    return text
+
+
+TOPICS = ("install", "production", "restore", "upgrade")
+TEXT = "\n".join(guides.topics()[topic].read_text() for topic in TOPICS)
+TEXT += section("console-setup", "put-the-console-behind-nginx")
 BLOCKS = [one.code for one in read_examples(TEXT) if "covered by" not in one.options]
 NEXT_VERSION = "99.0.0"
 OTHER_BUILD = "Another build of Keydeck"

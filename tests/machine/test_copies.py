@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import pytest
 
-from kvserver import guides
 from kvserver.admin.health.second_cluster import find_second_cluster
 from kvserver.client import CallFailed, Client
 from kvserver.machine.backups import chosen_backup
@@ -23,6 +22,7 @@ from kvserver.storage.temporary import NoRoom
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.kvctl.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
+from tests.machine.production_guide import section
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ETCD, wait_until
 
@@ -188,8 +188,7 @@ def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypa
     assert "password for admin" in m2.keydeck("init")
     m2.refuses("leave", "This is the last member")
 
-    sections = guides.sections(guides.topics()["production"])
-    [recipe] = [section.text for section in sections if section.anchor == "replace-the-cas"]
+    recipe = section("production", "replace-the-cas")
     recipe = recipe.replace("10.0.0.1", m2.address).replace("/mnt/backup", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     with m2.client() as client, open("data.db", "wb") as file:
@@ -205,6 +204,25 @@ def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypa
     with Client(config) as client, pytest.raises(CallFailed):
         client.get("key")
     assert new.peer.key != leaked.peer.key
+
+
+def test_recipe_for_new_addresses_keeps_the_data(systems) -> None:
+    m1, m2, m3, _ = systems
+    m1.keydeck(f"init {m1.address}")
+    for system in (m2, m3):
+        system.keydeck("join", m1.invitation())
+    put(m1, "kept")
+    for number, system in enumerate((m1, m2, m3), 11):
+        system.power_off()
+        network, _, _ = system.address.rpartition(".")
+        system.address = f"{network}.{number}"
+
+    recipe = section("clusters", "if-you-created-the-cluster-with-keydeck-init")
+    [restore] = re.findall(r"keydeck (restore .*)", recipe.replace("10.0.0", network))
+    m1.keydeck(f"{restore} --yes")
+    for system in (m2, m3):
+        system.keydeck("join", m1.invitation())
+    assert members(m3) == ["m1", "m2", "m3"] and value(m3) == "kept"
 
 
 def test_leave_on_a_copy_of_a_machine_keeps_the_original(systems) -> None:

@@ -18,11 +18,17 @@ from console.web.access import Who, allow
 from console.web.help import guide_url
 from kvserver import guides
 
+PROGRAMS = {"server": "kvserver", "keydeck": "keydeck", "kvctl": "kvctl", "kvutl": "kvutl"}
+"""The pages of the reference whose content a program also prints."""
+
 
 @allow(Who.SIGNED_IN)
 def index(request: HttpRequest) -> HttpResponse:
-    listed = {topic: _outline(guides.sections(path)) for topic, path in guides.topics().items()}
-    context = {"title": "Guides", "crumbs": [("Guides", None)], "guides": listed}
+    groups = {
+        title: {path.stem: _outline(guides.sections(path)) for path in paths}
+        for title, paths in guides.groups().items()
+    }
+    context = {"title": "Guides", "crumbs": [("Guides", None)], "groups": groups}
     return render(request, "guides/index.html", context)
 
 
@@ -72,16 +78,30 @@ def to_html(text: str) -> SafeString:
 def _with_console_urls(tokens: Sequence[Token]) -> Iterator[Token]:
     """Point links and images to the console's URLs.
 
-    A link to a file that isn't installed becomes plain text."""
-    address = ""
+    A link to a file that isn't installed becomes text that says where to look instead."""
+    target = address = ""
     for token in tokens:
         if token.type == "image":
             token.attrSet("src", static(f"guides/{PurePosixPath(str(token.attrs['src'])).name}"))
         elif token.type == "link_open":
-            address = _console_url(str(token.attrs["href"]))
+            target = str(token.attrs["href"])
+            address = _console_url(target)
             token.attrSet("href", address)
         if address or token.tag != "a":
             yield token
+        elif token.type == "link_close":
+            yield Token("text", "", 0, content=f" ({_other_place(target)})")
+
+
+def _other_place(target: str) -> str:
+    """Say where a reader finds a linked file that isn't installed."""
+    path = PurePosixPath(urlsplit(target).path)
+    if path.parent.name == "reference":
+        if program := PROGRAMS.get(path.stem):
+            return f"run {program} --help"
+        return "on the documentation site, which “make docs” builds from Keydeck's source code"
+    name = "/".join(part for part in path.parts if part != "..")
+    return f"see {'docs/' if path.parts[-2:-1] == ('spec',) else ''}{name} in Keydeck's source code"
 
 
 def _console_url(target: str) -> str:

@@ -42,7 +42,7 @@ ADVICE = (
     Advice(
         "(client|server's|shows a) certificate|(use|requires) TLS|TLS handshake",
         "Check --cacert, --cert and --key, and whether the address needs http:// or https://",
-        "tls#when-a-connection-fails",
+        "errors#certificates",
     ),
     Advice(
         "signing in failed at all of",

@@ -50,7 +50,7 @@ from kvserver.tools.kvutl.owner import restore_as_owner
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
-SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
+SET_ASIDE_GUIDE = "damage#recover-data-from-before-a-repair"
 Rows = UndamagedRows | IntactRows
 
 

@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from textwrap import dedent
 
 import trustme
 
@@ -20,9 +21,9 @@ TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
 def guide_block(language: str) -> str:
-    guide = (REPOSITORY / "docs/guides/production.md").read_text()
+    guide = (REPOSITORY / "docs/guides/console-setup.md").read_text()
     section = guide.partition("## Put the console behind nginx")[2]
-    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[0]
+    return dedent(re.findall(rf"```{language}\n(.*?) *```", section, re.DOTALL)[0])
 
 
 def guide_location() -> str:

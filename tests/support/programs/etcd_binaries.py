@@ -97,15 +97,15 @@ def source_tool(name: str) -> Path:
 
 def go_load() -> Path:
     """Return the path of the program in `go_load/`."""
-    return _client_program(Path(__file__).with_name("go_load") / "main.go", Tier.INTEGRATION)
+    return client_program(Path(__file__).with_name("go_load") / "main.go", Tier.INTEGRATION)
 
 
 def apiserver_load() -> Path:
     """Return the path of the benchmark's program that imitates a kube-apiserver."""
-    return _client_program(REPOSITORY / "bench" / "apiserver_load.go", Tier.SYSTEM)
+    return client_program(REPOSITORY / "bench" / "apiserver_load.go", Tier.SYSTEM)
 
 
-def _client_program(source: Path, tier: Tier) -> Path:
+def client_program(source: Path, tier: Tier) -> Path:
     """Build a program that uses etcd's Go client if necessary, and return its path."""
     version = VERSIONS[REFERENCE]
     name = f"go-load-{version}-{hashlib.sha256(source.read_bytes()).hexdigest()[:8]}"

@@ -33,9 +33,22 @@ def test_every_link_and_image_of_the_guides_leads_somewhere(as_viewer) -> None:
             assert as_viewer.get(image["src"]).status_code == 200, image
 
 
-def test_link_to_a_page_that_is_not_installed_becomes_text() -> None:
-    html = to_html("[a](../spec/maintenance.md) [b](maintenance.md#defragment) <b>")
-    assert html == '<p>a <a href="/guides/maintenance#defragment">b</a> &lt;b&gt;</p>\n'
+def test_link_to_a_page_that_is_not_installed_says_where_to_look() -> None:
+    html = to_html(
+        "[a](../spec/maintenance.md) [b](maintenance.md#defragment) <b> [c](../reference/server.md)"
+    )
+    assert html == (
+        "<p>a (see docs/spec/maintenance.md in Keydeck's source code) "
+        '<a href="/guides/maintenance#defragment">b</a> &lt;b&gt; c (run kvserver --help)</p>\n'
+    )
+
+
+def test_list_of_guides_has_every_guide_in_the_groups_of_the_site(as_viewer) -> None:
+    page = BeautifulSoup(as_viewer.get("/guides").text, "html.parser")
+    assert [title.text for title in page.select("main h2")][:2] == ["Get started", "Set up"]
+    files = [*guides.DIRECTORY.glob("guides/*.md"), *guides.DIRECTORY.glob("explanations/*.md")]
+    links = {link["href"] for link in page.select("main h3 a")}
+    assert {f"/guides/{path.stem}" for path in files} | {"/guides/errors"} <= links
 
 
 def test_unknown_guide_is_not_found(as_viewer) -> None:
