@@ -11,7 +11,6 @@ from kvserver import __version__, guides
 from tests.docs.examples import read_examples
 from tests.machine.containers import Container, Site
 from tests.support.programs.checkout import run
-from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.programs.installation import CONSTRAINTS, installed_wheel
 
 

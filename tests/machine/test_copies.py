@@ -166,7 +166,8 @@ def test_recipe_for_moving_from_etcd_keeps_keys_leases_and_users(systems, tmp_pa
         with open("etcd.db", "wb") as file:
             client.snapshot(file)
 
-    [recipe] = re.findall(r"(?m)^keydeck (init .*)", guides.topics()["migration"].read_text())
+    steps = section("migration", "copy-the-data-into-a-new-cluster")
+    [recipe] = re.findall(r"(?m)^keydeck (init .*)", steps)
     m1.keydeck(recipe.replace("10.0.0.1", m1.address).replace("/mnt/backup", str(tmp_path)))
     m2.keydeck("join", m1.invitation())
     m2.keydeck("certificate shop")
