@@ -6,13 +6,17 @@ root can sign in from each to each."""
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import urlencode
 
 import psutil
 
+from tests.console.support.pages import select
 from tests.support.members.servers import wait_until
 from tests.support.programs.tools import debian_files, system_program
 from tests.support.tiers import require_root
@@ -181,3 +185,19 @@ class Container:
         print(f"{self.name}# {script}\n{done.stdout}")
         assert done.returncode == 0, f"{script}\n{done.stdout}"
         return done.stdout
+
+
+def wait(condition: Callable[[], object], what: str) -> None:
+    wait_until(condition, 240, what, poll_seconds=1)
+
+
+def browse(machine: Container, path: str, **form: str) -> str:
+    """Return a page of the machine's console. With `form`, first submit the page's form."""
+    curl = ["curl", "-sSL", "--fail-with-body", "-b", "cookies", "-c", "cookies"]
+    curl.append(f"http://127.0.0.1:8000{path}")
+    done = machine.attempt(shlex.join(curl))
+    if form:
+        form["csrfmiddlewaretoken"] = select(done.stdout, "[name=csrfmiddlewaretoken]")[0]["value"]
+        done = machine.attempt(shlex.join([*curl, "--data", urlencode(form)]))
+    assert done.returncode == 0, done.stdout
+    return done.stdout

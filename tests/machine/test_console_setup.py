@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.examples import read_examples
-from tests.machine.containers import Site
+from tests.machine.containers import Site, browse, wait
 from tests.machine.production_guide import Reader, section
-from tests.machine.test_first_year import browse, wait
 from tests.support.programs.etcd_binaries import etcd_release
 
 pytestmark = pytest.mark.system("first-year")

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import shutil
 import sqlite3
 import time
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from urllib.parse import urlencode
 
 import pytest
 
@@ -24,9 +21,9 @@ from kvserver.machine.certificates import LIFETIME_SECONDS
 from kvserver.machine.state import parse_invitation
 from kvserver.tls.authority import KeyPair, issue
 from tests.console.support.nginx import guide_block
-from tests.console.support.pages import select, states, texts
+from tests.console.support.pages import states, texts
 from tests.machine import writer
-from tests.machine.containers import Container, Site
+from tests.machine.containers import Container, Site, browse, wait
 from tests.machine.production_guide import (
     NEXT_VERSION,
     OTHER_BUILD,
@@ -34,15 +31,10 @@ from tests.machine.production_guide import (
     block_with,
     replace_with_other_build,
 )
-from tests.support.members.servers import wait_until
 
 pytestmark = pytest.mark.system("first-year")
 
 STOP = "systemctl disable --now keydeck"
-
-
-def wait(condition: Callable[[], object], what: str) -> None:
-    wait_until(condition, 240, what, poll_seconds=1)
 
 
 def refused(machine: Container, command: str, reason: str) -> None:
@@ -66,18 +58,6 @@ def console_column(machine: Container, query: str) -> list[str]:
 
 def fired_alerts(machine: Container) -> list[str]:
     return console_column(machine, "SELECT kind FROM console_alert WHERE fired_at IS NOT NULL")
-
-
-def browse(machine: Container, path: str, **form: str) -> str:
-    """Return a page of the machine's console. With `form`, first submit the page's form."""
-    curl = ["curl", "-sSL", "--fail-with-body", "-b", "cookies", "-c", "cookies"]
-    curl.append(f"http://127.0.0.1:8000{path}")
-    done = machine.attempt(shlex.join(curl))
-    if form:
-        form["csrfmiddlewaretoken"] = select(done.stdout, "[name=csrfmiddlewaretoken]")[0]["value"]
-        done = machine.attempt(shlex.join([*curl, "--data", urlencode(form)]))
-    assert done.returncode == 0, done.stdout
-    return done.stdout
 
 
 def test_cluster_survives_its_first_year(tmp_path: Path) -> None:
