@@ -7,6 +7,7 @@ import argparse
 import sys
 
 from kvserver.tools.compile import can_compile
+from tests.docs.go_example import go_example
 from tests.support.programs import tools
 from tests.support.programs.etcd_binaries import (
     SOURCE_TOOLS,
@@ -44,6 +45,7 @@ def install_programs(tier: Tier) -> None:
         for name in SOURCE_TOOLS:
             source_tool(name)
         apiserver_load()
+        go_example()
         robustness_suite()
         tools.go_program()
         tools.kubernetes_programs()
