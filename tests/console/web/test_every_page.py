@@ -47,7 +47,7 @@ MORE = {
         ("users", "roles", "etcd_role", "delete_role", "revoke_permission"), DIRECTORY_CALLS_MAX
     ),
     **dict.fromkeys(("key_access", "enable_auth", "team_access"), DIRECTORY_CALLS_MAX),
-    **dict.fromkeys(("permissions", "grant_permission"), DIRECTORY_CALLS_MAX),
+    **dict.fromkeys(("permissions", "grant_permission", "scan_progress"), DIRECTORY_CALLS_MAX),
 }
 SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{preview}", "{file}", "{upload}"}
 """Placeholders for jobs and snapshot files. Their pages make no calls to the cluster."""
