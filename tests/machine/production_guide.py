@@ -62,7 +62,7 @@ def replace_with_other_build(wheels: Path, version: str) -> None:
 
 def _pattern(line: str) -> str:
     """Return a command without its comment, and without the values that a reader changes."""
-    line = re.sub(r" --lost \S+", "", line)  # the guide's text explains this option
+    line = re.sub(r" --lost \S+| --dry-run", "", line)  # the guide's text explains these options
     return re.sub(r'10\.0\.0\.\d|\bm\d\b|"[^"]*"', "…", line.partition("#")[0].strip())
 
 

@@ -70,7 +70,7 @@ def test_account_with_sudo_installs_joins_and_upgrades(tmp_path: Path) -> None:
         assert "no permission to enter /opt/keydeck" in refusal
         m1.run(refusal.split("`")[1])
         type_as_admin(m1, "sudo keydeck init 10.0.0.1 --backup /mnt/backup/keydeck")
-        [commands] = recipe("Use sudo")
+        commands = "\n".join(recipe("Use sudo"))
         output = type_as_admin(m1, f"{commands}\ntest -r shop/tls.key")
         assert "m2 is a member" in output and "PRIVATE KEY" not in output
         assert not any((machine.root / "home/admin/join.json").exists() for machine in (m1, m2))
