@@ -106,7 +106,9 @@ class SettingsForm(Form):
 
     If the stored settings have changed since the form was opened, the posted values are discarded,
     and the form shows the current settings with an error. Its template must include
-    `_settings_check.html`, and the view must pass the stored settings for a POST too."""
+    `_settings_check.html`, and the view must pass the stored settings for a POST too. The form
+    element needs `autocomplete="off"`, or the browser's Back button puts the old values into a
+    newly loaded form."""
 
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
     """A digest of the settings that were stored when the form was opened."""

@@ -53,6 +53,11 @@ def values(page: Page, case: Case) -> dict[str, str]:
     return posted
 
 
+def test_browser_does_not_restore_old_values_into_a_current_form(as_admin: Browser, case) -> None:
+    [form] = select(as_admin.get(case.page), f"form:has([name={case.checkbox}])")
+    assert form.get("autocomplete") == "off"
+
+
 def test_outdated_form_is_refused_and_shows_the_current_settings(as_admin: Browser, case) -> None:
     opened = values(as_admin.get(case.page), case)
     assert as_admin.post(case.action, opened | {case.checkbox: "on"}).status_code == 302
