@@ -32,6 +32,13 @@ def sees_all_results(cluster: Cluster, account: Account | None) -> bool:
     return bool(account and account.is_admin)
 
 
+def may_change_users(cluster: Cluster, account: Account) -> bool:
+    """Whether the console passes the account's changes of users and roles on to the cluster. While
+    authentication is disabled, the cluster would accept any change, so a person could make
+    themselves root and then see all results. Raises `ClusterError`."""
+    return not cluster.asks_sign_in or account.is_admin or recent_access(Reader(cluster)).is_enabled
+
+
 def visible_jobs(cluster: Cluster, account: Account | None) -> QuerySet[Job]:
     jobs = Job.objects.filter(cluster=cluster)
     return jobs if sees_all_results(cluster, account) else jobs.filter(account=account)

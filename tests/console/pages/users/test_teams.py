@@ -25,6 +25,7 @@ from console.models import (
     Account,
     AuditRow,
     Cluster,
+    ClusterGrant,
     Job,
     PersonalCredentials,
     Sample,
@@ -383,6 +384,19 @@ def test_without_authentication_only_admins_see_backups_and_foreign_jobs(
     assert "authentication is disabled" in text_of(bea.get(url("snapshots")), "main")
     Account.objects.update(is_admin=True)
     assert [bea.get(page).status_code for page in pages] == [200, 200, 200]
+
+
+def test_without_authentication_only_console_admins_change_users(
+    bea: Browser, member, monkeypatch
+) -> None:
+    """Otherwise an admin of the cluster could make themselves root, and then read old backups."""
+    monkeypatch.setattr(own_access, "CACHE_SECONDS", -1)
+    ClusterGrant.objects.update(role=Role.ADMIN)
+    wait_until(lambda: try_to_disable_auth(member), 60.0, "authentication is disabled")
+    for page in ("new_user", "user_role", "enable_auth"):
+        assert "only console admins can change" in text_of(bea.post(url(page)), "main")
+    Account.objects.update(is_admin=True)
+    assert bea.post(url("new_user")).status_code == 422
 
 
 def test_every_backup_page_requires_access_to_all_keys() -> None:
