@@ -5,6 +5,7 @@ processes that don't run the backup. `kvserver.backup` defines periods and gaps.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -98,7 +99,7 @@ def _ambiguous_timeline_error(periods: list[Period]) -> str:
         return ""
     return (
         "a restore needs a choice between timelines, because the cluster may have lost data. "
-        "Run kvctl backup list on the backup to compare them"
+        f"To compare them, run kvctl backup list {shlex.quote(target.url)}"
     )
 
 

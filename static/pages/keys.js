@@ -206,6 +206,7 @@
   let refreshAt = 0;
   document.addEventListener("keys:revision", async ({ detail }) => {
     const began = performance.now();
+    if (detail.hasMissedPolls) shownRevision = null;
     if (!tree()?.offsetParent || tree().ariaBusy) return;
     if (detail.revision === shownRevision || began < refreshAt) return;
     refreshAt = Infinity;

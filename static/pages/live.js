@@ -9,6 +9,8 @@
   const PAUSE_FACTOR = 5; // a slow cluster is asked less often
   const LEASE_MS = 5000; // a lease's remaining time changes without a new revision
   let leaseReadAt = performance.now();
+  // While polls fail or pause, the cluster may be restored, and use the same revisions for other data.
+  let hasMissedPolls = false;
 
   async function get(url, more) {
     const headers = { "HX-Request": "true", "X-Without-Tree": "1", "X-Refresh": "1", ...more };
@@ -48,7 +50,7 @@
     const head = document.querySelector("#peek [data-row]");
     if (!head) return;
     const revision = document.getElementById(head.dataset.row)?.dataset.revision ?? storeRevision;
-    if (revision === head.dataset.seen) return;
+    if (revision === head.dataset.seen && !hasMissedPolls) return;
     const html = await (await get(head.querySelector("a").href, { "HX-Target": "peek" })).text();
     if (!head.isConnected) return; // the user has closed the panel, or moved to another key
     const peek = head.parentElement;
@@ -73,12 +75,12 @@
     const notice = document.getElementById("edit-notice");
     const revision = revisions[chip.dataset.follows];
     if (notice) warnEditor(notice, revision);
-    else if (revision !== chip.dataset.seen && chip.isConnected) {
+    else if ((revision !== chip.dataset.seen || hasMissedPolls) && chip.isConnected) {
       await refresh(chip);
       if (chip.dataset.seen === "0") chip.dataset.seen = revision;
     }
     await refreshPeek(revisions.store);
-    htmx.trigger(document.body, "keys:revision", { revision: revisions.store });
+    htmx.trigger(document.body, "keys:revision", { revision: revisions.store, hasMissedPolls });
   }
   async function poll() {
     const began = performance.now();
@@ -86,7 +88,9 @@
     if (chip && !document.hidden) {
       const failure = await check(chip).catch((error) => error.message.replace(/\.?$/, "."));
       htmx.trigger(document.body, "live:result", { failure });
+      hasMissedPolls = Boolean(failure);
     }
+    hasMissedPolls ||= document.hidden;
     const pause = Math.min(PAUSE_MS_MAX, PAUSE_FACTOR * (performance.now() - began));
     setTimeout(poll, Math.max(POLL_MS, pause));
   }

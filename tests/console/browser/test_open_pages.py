@@ -76,3 +76,27 @@ def test_hidden_key_page_sends_no_requests(tab: Visit, served_store: Store) -> N
     tab.page.clock.run_for("02:00")
     expect(tab.page.locator(".changed")).to_contain_text("min ago")
     assert tab.page.evaluate("window.urls") == []
+
+
+def test_page_is_read_again_after_an_outage(tab: Visit, served_store: Store) -> None:
+    """The cluster may have been restored meanwhile, so that the same revision has other data."""
+    served_store.put(b"/outage/a", b"real")
+    open_page(tab, "/c/local/keys?prefix=/outage/")
+    poll = re.compile("/keys/revisions")
+    tab.page.route(poll, lambda route: route.fulfill(json={"failure": "It's down"}))
+    expect(tab.page.locator("#stalled")).to_contain_text("It's down")
+    tab.page.evaluate("""for (const part of document.querySelectorAll("#peek pre, #pane tbody td"))
+      part.textContent = "lost" """)
+    tab.page.unroute(poll)
+    for part in ("#peek", "#pane"):
+        expect(tab.page.locator(part)).not_to_contain_text("lost")
+
+
+def test_going_back_to_a_form_shows_the_stored_settings(tab: Visit) -> None:
+    """The form is loaded again, so it counts as current. Browsers must not fill in old values."""
+    tab.open("/clusters/local")
+    checkbox = tab.page.locator("[name=is_read_only]")
+    checkbox.check()
+    tab.open("/clusters")
+    tab.page.go_back()
+    expect(checkbox).not_to_be_checked()
