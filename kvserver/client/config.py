@@ -74,6 +74,10 @@ class Endpoint:
         return f"{'https' if self.is_tls else 'http'}://{self.target}"
 
 
+ExpectedNames = tuple[tuple[Endpoint, str], ...]
+"""Endpoints, each with the name that its certificate must contain."""
+
+
 def flags_prefer_tls(
     *, insecure_transport: bool, skips_verification: bool, tls_files: Iterable[str]
 ) -> bool:
@@ -119,6 +123,8 @@ class ClientConfig:
     tls_files: tuple[str | PathLike[str] | None, ...] = (None, None, None)
     """The files that the three fields above came from, if any. See `renewed`."""
     tls_server_name: str | None = None
+    tls_endpoint_names: ExpectedNames = ()
+    """The names to expect in single endpoints' certificates, instead of `tls_server_name`."""
     user: str | None = None
     password: str | None = field(default=None, repr=False)
     token: str | None = field(default=None, repr=False)
@@ -194,6 +200,10 @@ class ClientConfig:
                 ca, certificate, key = new
                 return replace(self, tls_ca=ca, tls_certificate=certificate, tls_key=key)
         return self
+
+    def server_name_of(self, endpoint: Endpoint) -> str:
+        """Return the name that the certificate of `endpoint` must contain."""
+        return dict(self.tls_endpoint_names).get(endpoint) or self.tls_server_name or endpoint.host
 
     def endpoint(self, text: str) -> Endpoint:
         """Parse the address of a member of this cluster. An address without a scheme uses TLS if

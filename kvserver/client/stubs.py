@@ -192,7 +192,7 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         init_gevent()  # without it, a waiting call stops all greenlets
     keep_grpc_initialized()
     # Remove a trailing dot, because TLS forbids it (RFC 6066 §3) and etcd rejects it.
-    name = (config.tls_server_name or endpoint.host).removesuffix(".")
+    name = config.server_name_of(endpoint).removesuffix(".")
     options = [
         *OPTIONS,
         # Despite its name, this is the time for connecting, including the TLS handshake.

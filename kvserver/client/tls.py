@@ -116,7 +116,7 @@ def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
             return "the key doesn't match the client certificate"
         return "the CA, the client certificate or its key can't be loaded; use unencrypted PEM"
     context.set_alpn_protocols(["h2"])
-    name = config.tls_server_name or endpoint.host
+    name = config.server_name_of(endpoint)
     with connect_tls(context, endpoint, name, config.connect_seconds) as tls:
         if kind := _unsupported_key(tls):
             return (

@@ -7,30 +7,27 @@ certificates, so that the client can trust them. An expired certificate is still
 from __future__ import annotations
 
 import ssl
-from collections import Counter
 from collections.abc import Iterable
 
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from kvserver.client import Endpoint
+from kvserver.client.config import ExpectedNames
 from kvserver.client.tls import connect_tls
 from kvserver.errors import FatalError
 
 
 def fetch_certificates_to_trust(
     endpoints: Iterable[Endpoint], seconds: float
-) -> tuple[bytes, str | None]:
+) -> tuple[bytes, ExpectedNames]:
     """Fetch the endpoints' certificates without verifying them. Return the certificates as PEM, and
-    the server name that the client should expect in them.
-
-    The client accepts only one name for all endpoints, so the name in the most certificates is
-    chosen. The name is None if expecting each endpoint's own host matches at least as many
-    certificates. `seconds` is the timeout for each endpoint.
+    a name from each certificate that doesn't list its endpoint's host, for the client to expect
+    instead. `seconds` is the timeout for each endpoint.
 
     Raises `FatalError` if no endpoint responds."""
     certificates = ""
-    matches_by_name: Counter[str | None] = Counter({None: 0})
+    expected_names = []
     failure: Exception | None = None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -44,13 +41,11 @@ def fetch_certificates_to_trust(
             continue
         certificates += pem
         names = _host_names(pem)
-        matches_by_name.update(names)
-        if endpoint.host.removesuffix(".") in names:
-            matches_by_name[None] += 1
+        if names and endpoint.host.removesuffix(".") not in names:
+            expected_names.append((endpoint, names[0]))
     if not certificates:
         raise FatalError(f"discovery failed: cannot get a certificate from any endpoint: {failure}")
-    server_name, _ = matches_by_name.most_common(1)[0]
-    return certificates.encode(), server_name
+    return certificates.encode(), tuple(expected_names)
 
 
 def _host_names(pem: str) -> list[str]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
-from kvserver.client.config import flags_prefer_tls
+from kvserver.client.config import ExpectedNames, flags_prefer_tls
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.resumable_watch import Events, ResumableWatch, Resuming
 from kvserver.config import Config, ConfigError
@@ -182,16 +182,16 @@ def client_config(config: Config) -> ClientConfig:
     except ValueError as error:
         raise FatalError(f"--discovery-endpoints: {error}") from None
     authority = _read(config.discovery_cacert)
-    name: str | None = None
+    names: ExpectedNames = ()
     if config.discovery_insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in endpoints):
-        authority, name = fetch_certificates_to_trust(endpoints, config.discovery_dial_timeout)
+        authority, names = fetch_certificates_to_trust(endpoints, config.discovery_dial_timeout)
     try:
         return ClientConfig(
             endpoints,
             tls_ca=authority,
             tls_certificate=_read(config.discovery_cert),
             tls_key=_read(config.discovery_key),
-            tls_server_name=name,
+            tls_endpoint_names=names,
             user=config.discovery_user or None,
             password=config.discovery_password or None,
             connect_seconds=config.discovery_dial_timeout,

@@ -218,7 +218,7 @@ def test_tls_flags_apply_to_endpoints_without_a_scheme(
         "kvserver.discovery.registry._read", lambda path: authority if path else None
     )
     fetch = "kvserver.discovery.registry.fetch_certificates_to_trust"
-    monkeypatch.setattr(fetch, lambda *_: (authority, None))
+    monkeypatch.setattr(fetch, lambda *_: (authority, ()))
     given = config(tmp_path, discovery_endpoints=("a:1",), discovery_token="t", **flags)
     assert [endpoint.is_tls for endpoint in client_config(given).endpoints] == [is_tls]
 

@@ -161,7 +161,7 @@ def read_metrics(
     try:
         with closing(http.client.HTTPConnection(endpoint.host, endpoint.port, seconds)) as session:
             if endpoint.is_tls:
-                name = config.tls_server_name or endpoint.host
+                name = config.server_name_of(endpoint)
                 session.sock = connect_tls(tls_context(config), endpoint, name, seconds)
             session.request("GET", "/metrics")
             response = session.getresponse()

@@ -21,7 +21,7 @@ import click
 
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
-from kvserver.client.config import flags_prefer_tls
+from kvserver.client.config import ExpectedNames, flags_prefer_tls
 from kvserver.client.errors import is_member_at_fault
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
@@ -370,9 +370,9 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         bad_arguments(str(error))
     ca_file = "" if settings.insecure_skip_tls_verify else settings.cacert
     authority = _read_file(ca_file)
-    server_name = None
+    names: ExpectedNames = ()
     if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
-        authority, server_name = _trust_any_certificate(parsed, settings.dial_timeout)
+        authority, names = _trust_any_certificate(parsed, settings.dial_timeout)
     user, password = credentials(settings.user, settings.password, "Password")
     # Remember the password, so that the command's next connection doesn't prompt again.
     if user and password:
@@ -384,7 +384,7 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         tls_certificate=_read_file(settings.cert),
         tls_key=_read_file(settings.key),
         tls_files=(ca_file, settings.cert, settings.key),
-        tls_server_name=server_name,
+        tls_endpoint_names=names,
         user=user,
         password=password,
         token=settings.auth_jwt_token or None,
@@ -437,14 +437,14 @@ def with_members_trusted(client: Client) -> Client:
         with suppress(ValueError):  # a URL that clients can't parse
             endpoints.append(Endpoint.parse(url))
     secured = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint.is_tls]
-    authority, server_name = _trust_any_certificate(secured, config.connect_seconds)
+    authority, names = _trust_any_certificate(secured, config.connect_seconds)
     client.close()
-    return Client(replace(config, tls_ca=authority, tls_server_name=server_name))
+    return Client(replace(config, tls_ca=authority, tls_endpoint_names=names))
 
 
 def _trust_any_certificate(
     endpoints: Sequence[Endpoint], seconds: float
-) -> tuple[bytes, str | None]:
+) -> tuple[bytes, ExpectedNames]:
     from kvserver.discovery.insecure_tls import fetch_certificates_to_trust  # slow to import
 
     try:

@@ -104,3 +104,21 @@ def test_doctor_skips_verification_for_all_members_of_a_bare_endpoint(tmp_path: 
         command = [PROGRAMS / "kvctl", *flags, "doctor"]
         result = subprocess.run(command, capture_output=True, text=True)
     assert "m0 and m1 run Keydeck" in result.stdout, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("command", ["doctor", "endpoint health --cluster"])
+def test_verification_is_skipped_if_each_certificate_has_another_name(tmp_path, command) -> None:
+    authority = Authority()
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 2, starts=False) as cluster:
+        for number, member in enumerate(cluster.members):
+            cert, key = authority.issue("member", f"m{number}.test").write(tmp_path, f"m{number}")
+            url = f"https://127.0.0.1:{free_port()}"
+            member.process.flags = [
+                *(f"--cert-file={cert}", f"--key-file={key}", f"--advertise-client-urls={url}"),
+                f"--listen-client-urls={member.process.client_url},{url}",
+            ]
+        cluster.start()
+        flags = [f"--endpoints={url}", "--insecure-skip-tls-verify", *command.split()]
+        result = subprocess.run([PROGRAMS / "kvctl", *flags], capture_output=True, text=True)
+    output = result.stdout + result.stderr
+    assert "m0 and m1 run Keydeck" in output or output.count("is healthy") == 2, output
