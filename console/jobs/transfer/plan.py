@@ -45,18 +45,22 @@ NO_SPACE = (
     "disk space. Unused previews are deleted after an hour"
 )
 
-# The values have a separate table, because SQLite copies every page that it updates to a journal.
-# Otherwise, selecting all rows could need as much disk space again as the whole plan.
+# Only the small table `rows` is ever updated, because SQLite copies every page that it updates to a
+# journal. Otherwise, selecting all rows could need as much disk space again as the whole plan. The
+# values have their own table, so that filtering and sorting by key doesn't read them.
 SCHEMA = """
 CREATE TABLE plan (facts TEXT, included INT, is_applied INT);
 CREATE TABLE rows (
     number INTEGER PRIMARY KEY, kind TEXT, cautions INT, is_selected INT,
-    before INT DEFAULT 0, is_written INT DEFAULT 0, name TEXT,
-    origin BLOB, origin_base INT, origin_lease INT,
+    before INT DEFAULT 0, is_written INT DEFAULT 0
+);
+CREATE TABLE row_keys (
+    number INTEGER PRIMARY KEY, name TEXT, origin BLOB, origin_base INT, origin_lease INT,
     key BLOB, base INT, lease INT, keeps_lease INT
 );
 CREATE TABLE row_values (number INTEGER PRIMARY KEY, origin_value BLOB, value BLOB);
 """
+ROWS = "rows JOIN row_keys USING (number)"
 HAS_UNACCEPTED_CAUTION = "(cautions & ~(SELECT included FROM plan) != 0)"
 """An SQL condition: the row has a `Caution` that the user hasn't accepted with `Plan.include`."""
 MATCHES_FILTER = (
@@ -252,10 +256,12 @@ class Plan:
         if origin:
             origin_columns = (origin.key, origin.base, origin.lease)
         inserted = self._database.execute(
-            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0)", (found.kind, int(found.cautions))
+        )
+        self._database.execute(
+            "INSERT INTO row_keys VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
-                found.kind,
-                int(found.cautions),
+                inserted.lastrowid,
                 "\n".join(show(write.key) for write in found.changes).casefold(),
                 *origin_columns,
                 change.key,
@@ -272,8 +278,8 @@ class Plan:
     def _rows(self, condition: str, parameters: Any = ()) -> Iterator[Row]:
         """Yield the rows that match the SQL `condition`. Each row is read with a separate query, so
         that the plan's file isn't locked while the caller processes a row."""
-        query = f"SELECT number FROM rows WHERE {condition}"
-        row_query = "SELECT * FROM rows JOIN row_values USING (number) WHERE number = ?"
+        query = f"SELECT number FROM {ROWS} WHERE {condition}"
+        row_query = f"SELECT * FROM {ROWS} JOIN row_values USING (number) WHERE number = ?"
         for wanted in self._database.execute(query, parameters).fetchall():
             [row] = self._database.execute(row_query, wanted).fetchall()
             number, _, cautions, is_selected, before, is_written, _, *write_columns = row
@@ -302,7 +308,7 @@ class Plan:
     def counts(self, shown: Filter | None = None, *, only_selected: bool = False) -> dict[str, int]:
         """The number of rows by kind."""
         condition = f"{MATCHES_FILTER} AND is_selected" if only_selected else MATCHES_FILTER
-        query = f"SELECT kind, count(*) FROM rows WHERE {condition} GROUP BY kind"
+        query = f"SELECT kind, count(*) FROM {ROWS} WHERE {condition} GROUP BY kind"
         return dict(self._database.execute(query, (shown or Filter()).parameters).fetchall())
 
     def selected(self) -> Iterator[Row]:
@@ -312,7 +318,7 @@ class Plan:
 
     def selected_keys(self) -> Iterator[bytes]:
         """Yield the keys that the selected rows write or delete, without reading their values."""
-        query = "SELECT key, origin FROM rows WHERE is_selected ORDER BY number"
+        query = f"SELECT key, origin FROM {ROWS} WHERE is_selected ORDER BY number"
         for keys in self._database.execute(query).fetchall():
             yield from filter(None, keys)
 
@@ -337,7 +343,8 @@ class Plan:
 
     def _select(self, value: str, condition: str, parameters: Any = ()) -> None:
         is_open = "NOT (SELECT is_applied FROM plan)"
-        query = f"UPDATE rows SET is_selected = {value} WHERE {condition} AND {is_open}"
+        matches = f"number IN (SELECT number FROM {ROWS} WHERE {condition})"
+        query = f"UPDATE rows SET is_selected = {value} WHERE {matches} AND {is_open}"
         self._database.execute(query, parameters)
 
     def _tick(self, page: Sequence[int], ticked: Sequence[int]) -> None:

@@ -56,10 +56,13 @@ def test_keys_are_deleted_with_less_than_64_mib_free(
     assert values(prefix) == {}
 
 
-def test_changing_the_selection_does_not_copy_the_values_to_the_journal(
-    as_editor, put, prefix
+@pytest.mark.parametrize(
+    ("name", "value"), [("a/", b"v" * 3000), ("a/" + "n" * 500, b"v")], ids=["values", "keys"]
+)
+def test_changing_the_selection_does_not_copy_keys_or_values_to_the_journal(
+    as_editor, put, prefix, name: str, value: bytes
 ) -> None:
-    put(" ".join(f"a/{number}" for number in range(100)), b"v" * 3000)
+    put(" ".join(f"{name}{number}" for number in range(100)), value)
     ask(as_editor, "move_keys", prefix=prefix + b"a/", target=prefix + b"b/")
     [path] = plan.directory().iterdir()
     with plan.open_plan(path.stem) as opened:
