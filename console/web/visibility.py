@@ -20,13 +20,15 @@ from console.cluster_api.own_access import recent_access
 from console.models import Account, Cluster, Job
 
 
-def sees_all_results(cluster: Cluster, account: Account | None) -> bool:
+def sees_all_results(
+    cluster: Cluster, account: Account | None, *, reads_again: bool = False
+) -> bool:
     """Whether the account may see all backups, size reports and jobs of the cluster, including
-    those that other people have created."""
+    those that other people have created. `reads_again` is passed to `recent_access`."""
     if not cluster.asks_sign_in:
         return True
     with suppress(Unreachable):
-        access = recent_access(Reader(cluster))
+        access = recent_access(Reader(cluster), reads_again=reads_again)
         if access.is_enabled:
             return access.has_full_access
     return bool(account and account.is_admin)

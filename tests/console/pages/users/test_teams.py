@@ -359,7 +359,7 @@ def test_stored_user_takes_samples_and_backups_that_only_root_can_open(
 def test_without_a_quorum_only_admins_see_backups_and_others_learn_why(
     bea: Browser, cluster: Cluster, monkeypatch
 ) -> None:
-    def down(reader: Reader) -> None:
+    def down(reader: Reader, **_: bool) -> None:
         raise Unreachable(Code.UNAVAILABLE, "no member responds", "")
 
     monkeypatch.setattr(visibility, "recent_access", down)
@@ -453,6 +453,31 @@ def test_team_is_not_told_that_it_lacks_access_while_the_quorum_is_lost(
     page = bea.get(url("keys", read="serializable"))
     assert "have access" not in page.text and "permission denied" not in page.text
     assert ("mine" if is_remembered else "without a quorum") in page.text
+
+
+def test_team_keeps_its_ranges_if_reading_its_permissions_times_out(
+    bea, root: Store, monkeypatch
+) -> None:
+    """Nobody has opened Overview, so the console doesn't know yet that the quorum is lost."""
+
+    def time_out(reader: Reader) -> None:
+        raise Unreachable(Code.DEADLINE_EXCEEDED, "timed out", "")
+
+    root.put(b"/a/mine", b"1")
+    bea.get(url("keys"))
+    monkeypatch.setattr(own_access, "CACHE_SECONDS", -1)
+    monkeypatch.setattr(own_access, "own_access", time_out)
+    page = bea.get(url("keys", read="serializable"))
+    assert page.status_code == 200 and "mine" in page.text
+
+
+def test_backups_close_as_soon_as_the_root_role_is_revoked(bea, root: Store, monkeypatch) -> None:
+    monkeypatch.setattr(own_access, "CACHE_SECONDS", 600)
+    root.client.grant_role("bea", "root")
+    own_access._access_cache.clear()
+    assert bea.get(url("snapshots")).status_code == 200
+    root.client.revoke_role("bea", "root")
+    assert bea.get(url("snapshots")).status_code == 403
 
 
 def test_command_that_covers_more_than_the_team_may_read_says_so(bea, root: Store) -> None:
