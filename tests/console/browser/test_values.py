@@ -54,6 +54,7 @@ def test_key_list_wraps_at_separators_and_stays_in_place(tab: Visit, served_stor
     for name in "payments", "notifications":
         key = f"/company/production/eu-central/services/{name}.json"
         served_store.put(key.encode(), b'{"host": "db-production", "pool": 5}')
+    served_store.put(b"/company/z_service_feature_flags_of_production", b"password=hunter2")
     page = tab.page
     page.set_viewport_size({"width": 1280, "height": 800})
     tab.open("/c/local/keys?prefix=/company/")
@@ -64,7 +65,10 @@ def test_key_list_wraps_at_separators_and_stays_in_place(tab: Visit, served_stor
     }"""
     assert page.locator(".keys .name").first.evaluate(lines_of_last_part) == 1
     assert page.locator(".keys td.value").first.bounding_box()["width"] >= 240
-    top = page.locator("table.keys").bounding_box()["y"]
+    before = page.locator("table.keys").bounding_box()
     page.keyboard.press("ArrowDown")
     expect(page.locator(".peek pre")).to_be_visible()
-    assert page.locator("table.keys").bounding_box()["y"] == top
+    after = page.locator("table.keys").bounding_box()
+    assert (after["y"], after["height"]) == (before["y"], before["height"])
+    secrets_row = page.locator("#reveal").bounding_box()
+    assert page.locator(".peek").bounding_box()["y"] >= secrets_row["y"] + secrets_row["height"]
