@@ -37,7 +37,7 @@ LARGE_FILE_ADVICE = "write the file with `kvctl export`, which has one key on ea
 UNKNOWN_FORMAT = (
     "the file doesn't begin with a JSON object. It must have one JSON object on each line, as "
     "`kvctl export` writes them, or be the output of `etcdctl get -w json`. A JSON list isn't "
-    "accepted. For a YAML export, choose the format YAML (`--format yaml`)"
+    "accepted. A YAML export needs a name that ends in .yaml, or `--format yaml` in kvctl"
 )
 OBJECT_START = re.compile(rb"(?:\xef\xbb\xbf)?\s*(?:\{|$)")
 FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"(?P<name>[^"]*)"|$)')

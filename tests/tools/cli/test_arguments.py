@@ -141,6 +141,11 @@ def test_table_for_a_terminal_has_aligned_columns() -> None:
         ("/a", b'{"a": 1}', "json"),
         ("/a", b"{not json", ""),
         ("/a", b"Subject: a\nNote: b\n", ""),
+        ("/a", b"Subject: [urgent]\nNote: b\n", ""),
+        ("/a", b"- milk\n- eggs\n", ""),
+        ("/a", b"- name: a\n  port: 1\n- name: b\n", "yaml"),
+        ("/a", b"server:\n\n# a comment\n  port: 1\n", "yaml"),
+        ("/a", b"\xef\xbb\xbf/api:\n  port: 1\n", "yaml"),
         ("/a", b"just text", ""),
     ],
 )

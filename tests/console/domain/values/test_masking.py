@@ -33,6 +33,10 @@ SECRETS = [
     b"passwords:\n  # old\n  - a\n\n  - hunter2\n",
     b"password={noop}hunter2",
     b"shop:hunter2@tcp(mysql:3306)/shop",
+    b"shop:hunter2@tcp6([::1]:3306)/shop",
+    b"shop:hunter2@(mysql:3306)/shop",
+    b"shop:hunter2@/shop",
+    b"DBPASS=hunter2",
     b'{"dsn": "shop:hunter2@unix(/run/mysql.sock)/shop"}',
     b'[db]\npass = "hunter2"\n',
     b"SECRET_KEY_BASE=hunter2\nAPP_KEY=hunter2",
@@ -66,6 +70,7 @@ def test_masked_json_stays_valid_and_keeps_its_other_fields() -> None:
         b"https://example.com:8443/a@b",
         b"bypass = true\ncompass=north",
         b"shop@tcp(mysql:3306)/shop",
+        b"http://localhost:5173/@/components",
         b"-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----",
     ],
 )

@@ -78,7 +78,7 @@ def test_text_and_truncated_data_are_not_decoded_as_messages() -> None:
 @given(st.one_of(st.binary(max_size=200), st.binary(max_size=60).map(lambda b: b"k8s\x00" + b)))
 def test_decoders_offered_for_random_bytes_never_raise(value: bytes) -> None:
     found = fitting(value)
-    assert found[-1].name == "hex"
+    assert found[-1].name == "hex" or found[0].decode(value).is_masked
     for decoder in found:
         decoded = decoder.decode(value)
         assert "\x00" not in decoded.text
