@@ -16,7 +16,7 @@ from console.domain.roles import Role
 from console.jobs.maintenance.free_space import space_steps
 from console.jobs.runner import execute
 from console.jobs.worker import create_for
-from console.models import AuditRow, Cluster, Job, PersonalCredentials
+from console.models import Account, AuditRow, Cluster, Job, PersonalCredentials
 from console.web.live import CLOSE_SIGN_IN, admit
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
@@ -76,6 +76,7 @@ def test_one_form_enables_authentication_on_a_cluster_without_users(
     admin, member, cluster: Cluster, asks_sign_in: bool
 ) -> None:
     Cluster.objects.update(etcd_user="", etcd_password_encrypted="", asks_sign_in=asks_sign_in)
+    Account.objects.update(is_admin=asks_sign_in)  # then only console admins may enable it
     sign_in(admin, "anybody", "")
     assert errors(admin.post(url("enable_auth"), REASON)) == {"password"}
     assert not auth.user_names(Reader(cluster))

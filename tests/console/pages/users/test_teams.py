@@ -359,10 +359,10 @@ def test_stored_user_takes_samples_and_backups_that_only_root_can_open(
 def test_without_a_quorum_only_admins_see_backups_and_others_learn_why(
     bea: Browser, cluster: Cluster, monkeypatch
 ) -> None:
-    def down(reader: Reader, **_: bool) -> None:
+    def down(reader: Reader) -> None:
         raise Unreachable(Code.UNAVAILABLE, "no member responds", "")
 
-    monkeypatch.setattr(visibility, "recent_access", down)
+    monkeypatch.setattr(visibility, "own_access", down)
     refused = bea.get(url("snapshots"))
     assert refused.status_code == 403 and "has no quorum" in refused.text
     Account.objects.update(is_admin=True)
@@ -390,8 +390,9 @@ def test_without_authentication_only_console_admins_change_users(
     bea: Browser, member, monkeypatch
 ) -> None:
     """Otherwise an admin of the cluster could make themselves root, and then read old backups."""
-    monkeypatch.setattr(own_access, "CACHE_SECONDS", -1)
+    monkeypatch.setattr(own_access, "CACHE_SECONDS", 600)
     ClusterGrant.objects.update(role=Role.ADMIN)
+    bea.get(url("keys"))  # the console remembers that authentication is enabled
     wait_until(lambda: try_to_disable_auth(member), 60.0, "authentication is disabled")
     for page in ("new_user", "user_role", "enable_auth"):
         assert "only console admins can change" in text_of(bea.post(url(page)), "main")
