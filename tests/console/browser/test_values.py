@@ -54,7 +54,7 @@ def test_key_list_wraps_at_separators_and_stays_in_place(tab: Visit, served_stor
     for name in "payments", "notifications":
         key = f"/company/production/eu-central/services/{name}.json"
         served_store.put(key.encode(), b'{"host": "db-production", "pool": 5}')
-    served_store.put(b"/company/z_service_feature_flags_of_production", b"password=hunter2")
+    served_store.put(b"/company/z_service_feature_flags_of_production_eu", b"password=hunter2")
     page = tab.page
     page.set_viewport_size({"width": 1280, "height": 800})
     tab.open("/c/local/keys?prefix=/company/")
