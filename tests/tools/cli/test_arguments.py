@@ -146,7 +146,7 @@ def test_table_for_a_terminal_has_aligned_columns() -> None:
         ("/a", b"- name: a\n  port: 1\n- name: b\n", "yaml"),
         ("/a", b"server:\n\n# a comment\n  port: 1\n", "yaml"),
         ("/a", b"\xef\xbb\xbf/api:\n  port: 1\n", "yaml"),
-        ("/a.md", b"Steps:\n\n- stop the app\n", ""),
+        ("/a.txt", b"Steps:\n\n- stop the app\n", ""),
         ("/a", b"just text", ""),
     ],
 )
