@@ -243,7 +243,8 @@ def test_full_database_with_a_member_down_accepts_writes_again(
             page = confirmation(browser, defragment="on", revision=newest)
         effect = "keeps-serving" if kind == KEYDECK else "stops-writes"
         assert {"left-out", effect, "disarms"} <= set(states(page))
-        assert len(texts(page, ".points li")) <= 3
+        # On etcd, a fourth point announces the transfer of the leadership.
+        assert len(texts(page, ".points li")) <= (3 if kind == KEYDECK else 4)
         job = confirm(browser, page)
         assert (job.state, job.result["left_out"]) == ("done", ["m2"]), job.steps
         with closing(servers[0].client()) as client:
