@@ -3,6 +3,7 @@ tests/e2e/test_upgrade.py starts servers and consoles on their data directories.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -24,12 +25,20 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.machine.state import decrypt, parse_invitation, parse_state
 from kvserver.proto import kv_pb2
 from tests.fixtures.releases import backup_directories, releases, serialized, unpack, unpack_data
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 WITHOUT_BACKUP = {"e3f63ad7", "48ab9e6"}
 
 
 def values_of(keys: list[str]) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in map(kv_pb2.KeyValue.FromString, map(bytes.fromhex, keys))}
+
+
+@pytest.mark.parametrize("kind", ["data", "forced", "machine"])
+def test_newest_released_version_has_a_fixture(kind: str) -> None:
+    changelog = (REPOSITORY / "CHANGELOG.md").read_text()
+    newest = re.findall(r"^## \[(.+)\] - \d{4}-\d\d-\d\d", changelog, re.MULTILINE)[0]
+    assert newest in releases(kind), f"see docs/releasing.md, and write {kind}-{newest}.tar.xz"
 
 
 @pytest.mark.parametrize("release", releases("data"))

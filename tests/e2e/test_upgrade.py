@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
@@ -26,6 +27,7 @@ from tests.fixtures.releases import (
     describe,
     releases,
     serialized,
+    unpack,
     unpack_data,
 )
 from tests.support import grpc_stubs as services
@@ -33,7 +35,7 @@ from tests.support.members.servers import KEYDECK_COMMAND, keydeck_server, runni
 
 WITHOUT_AUTHORS = {"e3f63ad7"}
 
-pytestmark = pytest.mark.parametrize("release", releases("data"))
+each_release = pytest.mark.parametrize("release", releases("data"))
 
 
 @pytest.fixture
@@ -54,6 +56,7 @@ def console(expected: dict[str, Any], tmp_path: Path) -> Iterator[ServeProcess]:
     assert "Traceback" not in process.output()
 
 
+@each_release
 def test_member_keeps_its_keys_history_leases_users_and_authors(
     release: str, expected: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -80,6 +83,18 @@ def test_member_keeps_its_keys_history_leases_users_and_authors(
     assert kvutl(["check", str(directory)]) == 0
 
 
+@pytest.mark.parametrize("release", releases("forced"))
+def test_member_after_a_forced_start_keeps_its_data_and_its_revision(
+    release: str, tmp_path: Path
+) -> None:
+    unpack("forced", release, tmp_path)
+    before = json.loads((tmp_path / "expected.json").read_text())["member"]
+    assert before["revision"] > 2**32, "the forced start has raised the revision"
+    server = keydeck_server(tmp_path / "data" / "member", name="keydeck")
+    with running(server) as member, member.channel() as channel:
+        assert describe(channel) == before
+
+
 def author_of(channel: grpc.Channel, revision: int) -> changes_pb2.Author:
     service = changes_pb2.DESCRIPTOR.services_by_name["Changes"]
     request = changes_pb2.AuthorsRequest(revisions=[revision])
@@ -88,6 +103,7 @@ def author_of(channel: grpc.Channel, revision: int) -> changes_pb2.Author:
     return author
 
 
+@each_release
 def test_console_shows_its_data_and_continues_its_jobs(
     console: ServeProcess, expected: dict[str, Any]
 ) -> None:
