@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TypeVar
 
+from kvserver.admin.deletion_guard import objection
 from kvserver.admin.values.key_files import KeyFileEntry, KeyFileError, KeyValue, key_digest
 from kvserver.admin.values.value_check import is_text, problem_of
 
@@ -101,15 +102,10 @@ class ImportScope:
         A prefix that is too short deletes keys outside the file's folder, however few they are.
         If the file is also imported under that prefix, it replaces most keys, like a wrong file."""
         count = self._deletions_by_folder.total()
-        if count in (0, expected_count):
-            return
-        if expected_count is not None:
-            reason = f"but you expect {expected_count}"
-        elif self._deletions_outside:
-            reason = f"although the file describes only {_text(self._file_folder)}"
-        elif 2 * count > self._permanent_count:
-            reason = "which is more than half"
-        else:
+        outside = f"although the file describes only {_text(self._file_folder)}"
+        suspicion = outside if self._deletions_outside else ""
+        reason = objection(count, self._permanent_count, expected_count, suspicion)
+        if not reason:
             return
         largest = self._deletions_by_folder.most_common(FOLDERS_SHOWN)
         losses = [f"{number} in {_text(folder)}" for folder, number in largest]

@@ -46,7 +46,7 @@ def _json_text(node: Any, key: str) -> str:
     if isinstance(node, list):
         return f"[{', '.join(_json_text(item, key) for item in node)}]"
     if isinstance(node, tuple):
-        fields = (f"{_json_text(name, key)}: {_json_text(item, key)}" for name, item in node)
+        fields = (f"{_json_text(str(name), key)}: {_json_text(item, key)}" for name, item in node)
         return f"{{{', '.join(fields)}}}"
     if isinstance(node, Unquoted):
         if JSON_LITERAL.fullmatch(node):

@@ -42,6 +42,10 @@ NDJSON_ADVICE = (
     ". If the file has a JSON object on each line, as `kvctl export` prints by default, give it a "
     "name that ends in .ndjson, or use `--format ndjson` in kvctl"
 )
+SECOND_DOCUMENT = (
+    "a second YAML document begins here, which may not be meant to be merged with the first. "
+    "Put each document into its own file"
+)
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 YAML_NULLS = ("", "~", "null", "Null", "NULL")
 
@@ -54,12 +58,23 @@ class KeyFileError(ValueError):
         super().__init__(message.encode(errors="backslashreplace").decode())
 
 
-class Unquoted(str):
+class Text(str):
+    """A name or a value. In YAML, `line` is its line number."""
+
+    __slots__ = ("line",)
+    line: int
+
+
+class Unquoted(Text):
     """Text without quotes, which may be a number or a boolean."""
+
+    __slots__ = ()
 
 
 class JsonNumber(Unquoted):
     """A number in JSON. Unlike YAML's unquoted text, it is never meant as a string."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +157,18 @@ def _parse_json(text: str, line: int, fields_max: int) -> Any:
         raise KeyFileError(f"line {line}: nested too deeply") from None
 
 
+def yaml_mapping(stream: SupportsRead[bytes]) -> Part:
+    """Read a file with one mapping, in YAML or JSON. Its names and values are `Text`."""
+    parts = list(islice(yaml_parts(stream), 2))
+    if not parts:
+        raise KeyFileError("the file is empty")
+    if not parts[0].is_document or not isinstance(parts[0].node, tuple):
+        raise KeyFileError(f"{parts[0].place}: expected a mapping")
+    if len(parts) > 1:
+        raise KeyFileError(f"{parts[1].place}: {SECOND_DOCUMENT}")
+    return parts[0]
+
+
 def yaml_parts(stream: SupportsRead[bytes]) -> Iterator[Part]:
     """Yield the items of a YAML list one at a time, or a YAML mapping as a whole."""
     counter = _LineCounter(stream)
@@ -207,9 +234,12 @@ def _yaml_node(event: Any, events: Iterator[Any], depth: int) -> Any:
     if depth > YAML_DEPTH_MAX:
         raise KeyFileError(f"{_place(event)}: nested too deeply")
     if isinstance(event, yaml.ScalarEvent):
-        if event.style or event.tag:
-            return event.value
-        return None if event.value in YAML_NULLS else Unquoted(event.value)
+        is_quoted = event.style or event.tag
+        if not is_quoted and event.value in YAML_NULLS:
+            return None
+        text = Text(event.value) if is_quoted else Unquoted(event.value)
+        text.line = event.start_mark.line + 1
+        return text
     children = []
     while not isinstance(child := next(events), yaml.CollectionEndEvent):
         children.append(_yaml_node(child, events, depth + 1))
@@ -220,7 +250,7 @@ def _yaml_node(event: Any, events: Iterator[Any], depth: int) -> Any:
         raise KeyFileError(f"{_place(event)}: a name in this mapping isn't text; put it in quotes")
     if any(isinstance(name, Unquoted) and name == "<<" for name in names):
         raise KeyFileError(f"{_place(event)}: YAML merges (<<) are not supported; list the fields")
-    return tuple(zip(map(str, names), children[1::2], strict=True))
+    return tuple(zip(names, children[1::2], strict=True))
 
 
 def _place(event: Any) -> str:

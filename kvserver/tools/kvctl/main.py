@@ -23,6 +23,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.environment_files import KVCTL_DEFAULTS
 from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvctl.connection import OPTIONS, CtlGroup, CtlSettings
+from kvserver.tools.kvctl.drift import with_drift_status
 from kvserver.tools.kvctl.machine_defaults import use_machine_defaults
 
 SECTIONS: dict[str, dict[str, str | click.Command]] = {
@@ -144,7 +145,11 @@ kvctl.commands = LazyCommands(item for section in SECTIONS.values() for item in 
 
 def run_kvctl(arguments: Sequence[str]) -> int:
     settings = CtlSettings()
-    return run(kvctl, "kvctl", arguments, settings, lambda text: advice_for(text, settings.command))
+
+    def advise(message: str) -> list[str]:
+        return advice_for(message, settings.command)
+
+    return with_drift_status(arguments, lambda: run(kvctl, "kvctl", arguments, settings, advise))
 
 
 def main() -> NoReturn:
