@@ -1,0 +1,37 @@
+"""Recognizes a data directory that a restore has made, whether with kvutl or with etcdutl
+(spec/bbolt.md R4)."""
+
+from __future__ import annotations
+
+import hashlib
+from itertools import chain
+
+from kvserver.app.bootstrap import Recovered
+from kvserver.raft.types import Snapshot
+from kvserver.storage.backend.tables import META, SCHEDULED_COMPACT_REVISION
+from kvserver.storage.bbolt.importer import COPIED_TABLES
+from kvserver.storage.bbolt.restore import FIRST_TERM
+
+
+def is_from_restore(snapshot: Snapshot | None) -> bool:
+    """Whether a restore has written this raft snapshot. Such a snapshot follows the entries that
+    add the members. A founding member has the same entries, but no snapshot."""
+    if snapshot is None:
+        return False
+    return snapshot.term == FIRST_TERM and snapshot.index == len(snapshot.conf_state.voters)
+
+
+def restored_digest(recovered: Recovered) -> int:
+    """Return a nonzero 64-bit digest of the restored data, or 0 if the directory wasn't restored or
+    has since taken part in an election. Reads the whole database.
+
+    Call this before the member first runs, because it then resumes an unfinished compaction. The
+    digest leaves out the members and the cluster's settings, which the tools write differently."""
+    log = recovered.raft_storage
+    if not is_from_restore(log.snapshot) or log.entries or log.hard_state.term > FIRST_TERM:
+        return 0
+    backend = recovered.backend
+    digest = hashlib.sha256(backend.get_from(META, SCHEDULED_COMPACT_REVISION) or b"")
+    for rows in chain(backend.scan_all(), map(backend.items, COPIED_TABLES)):
+        digest.update(b"".join(chain.from_iterable(rows)))
+    return int.from_bytes(digest.digest()[:8]) or 1
