@@ -14,6 +14,7 @@ from console.models import Cluster
 from kvserver.admin import clients_service
 from kvserver.admin.clients_service import Combined
 from kvserver.admin.health.facts import Member
+from kvserver.admin.last_use import LastUses
 from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code, UserEmpty
 from kvserver.proto.clients_pb2 import BusyKey, ConnectedClient
@@ -25,6 +26,7 @@ __all__ = [
     "cancel_watch",
     "connected_clients",
     "disconnect",
+    "last_uses",
     "missing_members",
 ]
 
@@ -58,6 +60,17 @@ def busy_keys(
         return clients_service.busy_keys(
             clients.of(cluster), seconds, CALL_SECONDS, _endpoints(members)
         )
+    except CallFailed as error:
+        if error.code is Code.UNIMPLEMENTED:
+            return None
+        raise _error(cluster, error) from None
+
+
+def last_uses(cluster: Cluster, members: Sequence[Member]) -> LastUses | None:
+    """Read when each user last made a request. Returns None for an etcd cluster, which doesn't
+    record that. Raises `ClusterError` if no member answers."""
+    try:
+        return clients_service.last_uses(clients.of(cluster), CALL_SECONDS, _endpoints(members))
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             return None

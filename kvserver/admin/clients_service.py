@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from kvserver.admin.fan_out import fan_out
+from kvserver.admin.last_use import LastUses, combine
 from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
@@ -71,6 +72,16 @@ def busy_keys(
                 summed.writes += item.writes
     busiest = sorted(total.values(), key=lambda item: item.reads + item.writes, reverse=True)
     return Combined(busiest, unanswered)
+
+
+def last_uses(client: Client, seconds: float, endpoints: Sequence[Endpoint] = ()) -> LastUses:
+    """Read when each user last made a request. The result tells if a member is missing. Raises
+    `CallFailed` if the call fails on all endpoints; on etcd, the code is UNIMPLEMENTED."""
+    request = clients_pb2.LastUseRequest()
+    responses, _ = _call_all(
+        client, endpoints, lambda stubs: stubs.clients.LastUse, request, seconds
+    )
+    return combine(responses)
 
 
 def traffic_bytes(client: clients_pb2.ConnectedClient) -> int:

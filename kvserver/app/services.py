@@ -11,6 +11,7 @@ import secrets
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from kvserver.app.bootstrap import map_bytes
@@ -58,6 +59,7 @@ from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.diagnostics.request_stats import RequestStats
 from kvserver.rpc.diagnostics.tracing import Tracing
 from kvserver.rpc.interceptor import Interceptor, error_status
+from kvserver.rpc.last_use import LastUseRecorder
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.peers.corruption_checks import CorruptionChecks
 from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
@@ -77,6 +79,7 @@ from kvserver.rpc.services.reflection import ReflectionService
 from kvserver.rpc.services.snapshot import SnapshotService
 from kvserver.rpc.services.watch import WatchService, progress_interval
 from kvserver.storage.datadir import DataDir
+from kvserver.storage.last_use_file import UseRecord, read_use_record, write_use_record
 from kvserver.transport import Method
 from kvserver.transport import Server as Transport
 from kvserver.transport.limits import TransportLimits
@@ -148,6 +151,7 @@ class Services:
         self._turns = Turns(deps.scheduler, core.member.main_loop.step_peer_messages)
         self._access = self._make_access()
         self._interceptor = Interceptor(core.member.leadership, self._access)
+        self._last_use = self._make_last_use(deps, layout)
         self._busy_keys = BusyKeys(deps.loop)
         self._snapshots = self._snapshot_service(core, deps, layout)
         if config.enable_pprof:
@@ -168,6 +172,7 @@ class Services:
         """Start the periodic tasks of the client and peer services."""
         config = self._config
         self._free_space.start()
+        self._last_use.start()
         checks_compact_hash = config.has_feature("CompactHashCheck")
         self.corruption.start(
             config.corrupt_check_time, config.compact_hash_check_time if checks_compact_hash else 0
@@ -182,6 +187,7 @@ class Services:
     def stop(self) -> None:
         """Stop the background tasks of the client services."""
         self._password_hasher.stop()
+        self._last_use.stop()
         self._snapshots.stop()
         if self._tracing is not None:
             self._tracing.stop()
@@ -348,7 +354,9 @@ class Services:
         return ClientsService(
             self._traffic,
             self._busy_keys,
+            self._last_use,
             member.node.id,
+            member.state.membership,
             member.hub,
             self._interceptor,
             self._access,
@@ -380,6 +388,18 @@ class Services:
             member.apply_loop,
             self._config.client_cert_auth,
             self._log,
+        )
+
+    def _make_last_use(self, deps: Dependencies, layout: DataDir) -> LastUseRecorder:
+        # A forced start may use an old copy of the directory, which lacks the later requests.
+        is_forced = self._config.force_new_cluster
+        return LastUseRecorder(
+            self._member.runtime,
+            self._access,
+            self._member.state.membership,
+            UseRecord() if is_forced else read_use_record(deps.fs, layout.member),
+            deps.wal_thread,
+            partial(write_use_record, deps.fs, layout.member),
         )
 
     def _make_member_changes(self) -> MemberChanges:
@@ -513,7 +533,7 @@ class Services:
             websocket_refusal=client_app.websocket_refusal,
             traffic=self._traffic,
             turns=self._turns,
-            is_valid_token=lambda token: bool(access.user_name({"token": token}, "")),
+            is_valid_token=access.is_valid_token,
         )
 
     def _peer_transport(

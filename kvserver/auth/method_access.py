@@ -81,6 +81,7 @@ METHOD_ACCESS: dict[str, MethodAccess] = {
     "/keydeckpb.Clients/BusyKeys": MethodAccess.ADMIN,
     "/keydeckpb.Clients/Disconnect": MethodAccess.ADMIN,
     "/keydeckpb.Clients/CancelWatch": MethodAccess.ADMIN,
+    "/keydeckpb.Clients/LastUse": MethodAccess.ADMIN,
     "/grpc.health.v1.Health/Check": MethodAccess.OPEN,
     "/grpc.health.v1.Health/Watch": MethodAccess.OPEN,
     "/grpc.health.v1.Health/List": MethodAccess.OPEN,

@@ -123,3 +123,33 @@ class CancelWatchRequest(_message.Message):
 class CancelWatchResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class LastUseRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class LastUseResponse(_message.Message):
+    __slots__ = ("member_id", "since", "times", "members")
+    class TimesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class MembersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    TIMES_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    member_id: int
+    since: int
+    times: _containers.ScalarMap[str, int]
+    members: _containers.ScalarMap[int, str]
+    def __init__(self, member_id: _Optional[int] = ..., since: _Optional[int] = ..., times: _Optional[_Mapping[str, int]] = ..., members: _Optional[_Mapping[int, str]] = ...) -> None: ...

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -30,6 +30,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method
+from kvserver.transport.remote import Remote
 
 BEARER: Final = "Bearer "
 ANONYMOUS_REQUEST_BYTES_MAX: Final = 64 * 1024
@@ -80,6 +81,7 @@ class Access:
         self._log = log
         self._tasks = CallTasks()
         self._restricted_streams: dict[asyncio.Task[Any], _RestrictedStream] = {}
+        self._active_users: set[str] = set()
         self.store.listeners.append(self._end_revoked_streams)
 
     # -- identity
@@ -95,24 +97,36 @@ class Access:
             token = metadata.get("authorization")
         if token is not None:
             identity = self._resolve(str(token).removeprefix(BEARER))
-            call.remote.has_user = True
+            self.note_use(call.remote, identity.username)
             return identity
         # `grpcgateway-accept` marks a JSON gateway call whose certificate must be ignored.
         if self._client_cert_auth and "grpcgateway-accept" not in metadata:
             name = call.remote.common_name
             if name:
-                call.remote.has_user = True
+                self.note_use(call.remote, name)
                 return Identity(name, self.store.revision)
         return NOBODY
 
-    def user_name(self, metadata: Mapping[str, str | bytes], certificate_name: str) -> str:
-        """Return the user of the auth token in `metadata`, or "" if the token is invalid. Return
-        `certificate_name` if there is no token or authentication is disabled. The token isn't
-        renewed."""
-        token = metadata.get("token") or metadata.get("authorization")
-        if not self.store.is_enabled or token is None:
-            return certificate_name
-        return self.store.tokens.user_of(str(token).removeprefix(BEARER), self.store.revision)
+    def note_use(self, remote: Remote, username: str) -> None:
+        """Remember that a client has proved to be this user."""
+        remote.has_user = True
+        remote.user = username
+        self._active_users.add(username)
+
+    def take_active_users(self) -> set[str]:
+        """Return the users that have made a request since the last call, or have an open watch."""
+        users = self._active_users
+        self._active_users = set()
+        for stream in self._restricted_streams.values():
+            users.add(stream.username)
+        return users
+
+    def is_valid_token(self, token: str) -> bool:
+        """Whether authentication is enabled and `token` is valid. The token isn't renewed."""
+        store = self.store
+        return store.is_enabled and bool(
+            store.tokens.user_of(token.removeprefix(BEARER), store.revision)
+        )
 
     def _resolve(self, token: str) -> Identity:
         store = self.store

@@ -36,6 +36,7 @@ READS: Final = frozenset(
         "Authors",
         "List",
         "BusyKeys",
+        "LastUse",
         "Check",
     }
 )

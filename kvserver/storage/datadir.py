@@ -2,10 +2,11 @@
 
     <data-dir>/                 0700
       member/                   0700
-        keydeck.lock            held while a server uses the directory; contains its pid
+        keydeck.lock            held while a server uses the directory; its pid, then `LOCK_MARK`
         keydeck.format          the number of the on-disk format, as text
         keydeck.member[.copy]   IDs, peers and earlier repairs (member_record.py)
         keydeck.directories     the IDs of the members' data directories (directory_file.py)
+        keydeck.last-use        when each user last made a request (last_use_file.py)
         keydeck.wal-end         how far the WAL was synced (wal/end_file.py)
         snap/  db               the LMDB database (backend/)
                *.snap *.snap.db raft snapshots, and databases received from the leader (snap/)
@@ -56,14 +57,20 @@ from kvserver.storage.filesystem import (
     read_or_empty,
     replace_file,
 )
+from kvserver.storage.last_use_file import LAST_USE_NAME
 from kvserver.storage.member_record import RECORD_NAMES, read_record
 from kvserver.storage.wal.end_file import END_NAME
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX, has_segments, is_locked
 
 FORMAT = 3
 LOCK_NAME = "keydeck.lock"
+LOCK_MARK = "last-use"
+"""The second line of the lock file. It is missing if the directory was last used by etcd, or by a
+release that doesn't maintain `keydeck.last-use`."""
 FORMAT_NAME = "keydeck.format"
-OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, *RECORD_NAMES, END_NAME, DIRECTORIES_NAME})
+OWN_NAMES = frozenset(
+    {LOCK_NAME, FORMAT_NAME, *RECORD_NAMES, END_NAME, DIRECTORIES_NAME, LAST_USE_NAME}
+)
 STAGING_NAME = "restoring"
 """The directory in which a restore builds `member`, before moving it into the data directory."""
 SET_ASIDE_NAME = "set-aside"
@@ -316,16 +323,21 @@ def _lock(fs: FileSystem, layout: DataDir) -> DataDirLock:
         handle = fs.create(path)
     except FileExistsError:
         handle = fs.open(path)
-    if not fs.lock(handle):
+    has_lock = fs.lock(handle)
+    text = fs.read(handle, FORMAT_FILE_BYTES_MAX, 0).decode("ascii", "replace")
+    pid, _, mark = text.strip().partition("\n")
+    if not has_lock:
         fs.close(handle)
-        pid = fs.read_file(path, FORMAT_FILE_BYTES_MAX).decode("ascii", "replace").strip()
         holder = f"another server (pid {pid})" if pid else "another server"
         raise DataDirLocked(
             f"the data directory {layout.root!r} is in use by {holder}: stop it first, or choose "
             "another --data-dir"
         )
+    last_use = os.path.join(layout.member, LAST_USE_NAME)
+    if mark != LOCK_MARK and fs.exists(last_use):  # it lacks the requests since a downgrade
+        fs.unlink(last_use)
     fs.truncate(handle, 0)
-    fs.write(handle, f"{os.getpid()}\n".encode(), 0, sync=False)
+    fs.write(handle, f"{os.getpid()}\n{LOCK_MARK}\n".encode(), 0, sync=False)
     return DataDirLock(fs, layout, handle)
 
 

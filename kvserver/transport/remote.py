@@ -29,6 +29,8 @@ class Remote:
     tls: TlsLayer | None = field(default=None, compare=False, repr=False)
     has_user: bool = field(default=False, compare=False)
     """Whether a call on this connection has had a valid token or a user's certificate."""
+    user: str = field(default="", compare=False)
+    """The user of the last authenticated call on this connection. It grants no access."""
     request_bytes: int = 0
     """The number of bytes of this connection's requests that handlers currently keep in memory."""
     # The memory that this connection uses in each category of memory_budget.py.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -52,30 +51,29 @@ async def test_clients_are_listed_with_their_load_and_watches(tmp_path: Path) ->
         await channel.close()
 
 
-async def test_listing_does_not_renew_the_token_of_a_listed_client(tmp_path: Path) -> None:
-    async with running(tmp_path, auth_token_ttl=1, bcrypt_cost=4) as member:
+async def test_connection_keeps_its_user_after_the_token_has_expired(tmp_path: Path) -> None:
+    async with running(tmp_path, bcrypt_cost=4) as member:
         auth = grpc_stubs.AuthStub(member.channel)
         await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="secret"))
-        await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
+        await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="proxy", password="secret"))
+        for name in ("root", "proxy"):
+            await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user=name, role="root"))
         await auth.AuthEnable(rpc_pb2.AuthEnableRequest())
 
-        async def sign_in() -> list[tuple[str, str]]:
-            request = rpc_pb2.AuthenticateRequest(name="root", password="secret")
+        async def sign_in(name: str) -> list[tuple[str, str]]:
+            request = rpc_pb2.AuthenticateRequest(name=name, password="secret")
             return [("token", (await auth.Authenticate(request)).token)]
 
         options = [("grpc.use_local_subchannel_pool", 1)]
         async with grpc.aio.insecure_channel(member.address, options=options) as channel:
-            watch = grpc_stubs.WatchStub(channel).Watch(metadata=await sign_in())
+            watch = grpc_stubs.WatchStub(channel).Watch(metadata=await sign_in("proxy"))
             await watch.write(rpc_pb2.WatchRequest(create_request={"key": b"k"}))
             await watch.read()
+            member.server._core.state.auth.tokens.clear()
             stub = grpc_stubs.ClientsStub(member.channel)
-            async with asyncio.timeout(20):
-                while True:  # until the token has expired, which leaves the watcher without a user
-                    with suppress(grpc.RpcError):  # on a busy machine, the new token expires too
-                        token = await sign_in()
-                        listed = await stub.List(clients_pb2.ClientsRequest(), metadata=token)
-                        if [client.user for client in listed.clients].count("root") < 2:
-                            break
+            listed = await stub.List(clients_pb2.ClientsRequest(), metadata=await sign_in("root"))
+            users = {client.watch_count: client.user for client in listed.clients}
+            assert users == {0: "root", 1: "proxy"}
 
 
 async def test_cancelling_a_watch_keeps_its_connection_open(tmp_path: Path) -> None:
@@ -181,3 +179,21 @@ def test_busy_key_statistics_track_a_bounded_number_of_keys() -> None:
     assert len(counts) <= KEYS_MAX
     assert counts.most_common(1) == [(KeyUse(b"busy", b"", True), 3 * KEYS_MAX)]
     assert method.handler is handler  # no overhead while nothing is counted
+
+
+async def test_open_watch_counts_as_use_until_it_ends(tmp_path: Path) -> None:
+    async with running(tmp_path, bcrypt_cost=4) as member:
+        auth = grpc_stubs.AuthStub(member.channel)
+        await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="secret"))
+        await auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
+        await auth.AuthEnable(rpc_pb2.AuthEnableRequest())
+        login = await auth.Authenticate(rpc_pb2.AuthenticateRequest(name="root", password="secret"))
+        watch = member.watch.Watch(metadata=[("token", login.token)])
+        await watch.write(rpc_pb2.WatchRequest(create_request={"key": b"k"}))
+        await watch.read()
+        take_active_users = member.server._services._access.take_active_users
+        assert [take_active_users(), take_active_users()] == [{"root"}, {"root"}]
+        watch.cancel()
+        async with asyncio.timeout(60):
+            while take_active_users():
+                await member.get("/version")

@@ -202,6 +202,7 @@ class AuthService:
             reply = await waiter.result()
             if store.revision == revision:
                 break
+        self._access.note_use(remote, request.name)
         signed = await self._hasher.run(store.tokens.sign, request.name, revision)
         if signed is not None:
             # The token is a JWT. Appending an encoded protobuf message merges it into `reply`.

@@ -1,7 +1,8 @@
 """The Clients gRPC service, which helps an administrator find the source of a member's load.
 
 It lists this member's clients and busiest keys, and can disconnect a client or cancel a watch.
-It is a Keydeck extension. If authentication is enabled, it requires the root role."""
+It also reports when each user was last used. It is a Keydeck extension. If authentication is
+enabled, it requires the root role."""
 
 from __future__ import annotations
 
@@ -12,11 +13,13 @@ from typing import Final
 
 from kvserver import errors
 from kvserver.member.reads import answer_late
+from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.proto import clients_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.diagnostics.busy_keys import BusyKeys, KeyUse
 from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.last_use import LastUseRecorder
 from kvserver.rpc.local_call import AnyCall
 from kvserver.transport import Method, StreamingCall
 from kvserver.transport.http2.connection import Http2Connection
@@ -40,7 +43,9 @@ class ClientsService:
         self,
         traffic: Traffic,
         busy_keys: BusyKeys,
+        last_use: LastUseRecorder,
         member_id: int,
+        membership: Membership,
         hub: WatchHub,
         interceptor: Interceptor,
         access: Access,
@@ -48,7 +53,9 @@ class ClientsService:
     ) -> None:
         self._traffic = traffic
         self._busy_keys = busy_keys
+        self._last_use = last_use
         self._member_id = member_id
+        self._membership = membership
         self._hub = hub
         self._interceptor = interceptor
         self._access = access
@@ -60,6 +67,7 @@ class ClientsService:
             "BusyKeys": self.count_busy_keys,
             "Disconnect": self.disconnect,
             "CancelWatch": self.cancel_watch,
+            "LastUse": self.last_use,
         }
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
@@ -143,6 +151,19 @@ class ClientsService:
             errors.Code.NOT_FOUND,
         )
 
+    def last_use(self, call: AnyCall, body: bytes) -> bytes:
+        """Report when each user last made a request to this member, and which members a client must
+        ask for a complete answer."""
+        parse(clients_pb2.LastUseRequest, body)
+        record = self._last_use.current()
+        members = self._membership.known_members()
+        return clients_pb2.LastUseResponse(
+            member_id=self._member_id,
+            since=record.since,
+            times=record.times,
+            members={member.id: member.name for member in members if member.is_started},
+        ).SerializeToString()
+
     def _connections(self) -> Iterator[Http2Connection]:
         for connection in self._traffic.connections:
             if isinstance(connection, Http2Connection):
@@ -174,10 +195,10 @@ class ClientsService:
         )
         head = connection.requests.decoder.newest_head
         metadata = {} if head is None else head.metadata
-        name = connection.remote.common_name or ""
+        user = connection.remote.user if self._access.store.is_enabled else ""
         return clients_pb2.ConnectedClient(
             address=connection.remote.address,
-            user=self._access.user_name(metadata, name),
+            user=user or connection.remote.common_name,
             agent=str(metadata.get("user-agent", "")).encode(errors="replace").decode(),
             connected_seconds=int(connection.table.context.loop.time() - connection.opened_at),
             requests=connection.table.calls_ended,

@@ -20,6 +20,7 @@ from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fiel
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, ask_password
 from kvserver.tools.kvctl.keys import key_range
+from kvserver.tools.kvctl.last_use import last_used
 
 ROOT = "root"
 ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
@@ -129,6 +130,7 @@ INTERACTIVE = Switch.option(
     help="prompt for the password; with --interactive=false, read it from standard input",
 )
 user = CtlGroup("user", help="Manage users and their roles.")
+user.add_command(last_used)
 
 
 @user.command("add", arguments="<name>[:<password>]", help="Create a user.")

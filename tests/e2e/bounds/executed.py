@@ -405,6 +405,7 @@ CASES = [
     ),
     admin(CHANGES + "Authors", changes_pb2.AuthorsRequest(revisions=range(500))),
     admin(CLIENTS + "List", clients_pb2.ClientsRequest()),
+    admin(CLIENTS + "LastUse", clients_pb2.LastUseRequest()),
     admin(CLIENTS + "BusyKeys", clients_pb2.BusyKeysRequest(seconds=1)),
     admin(CLIENTS + "Disconnect", clients_pb2.DisconnectRequest(address="x"), "no client"),
     admin(CLIENTS + "CancelWatch", clients_pb2.CancelWatchRequest(address="x"), "no client"),
