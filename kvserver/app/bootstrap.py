@@ -51,7 +51,7 @@ from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.bbolt.bump import ClockBump
-from kvserver.storage.bbolt.restore import random_cluster_id
+from kvserver.storage.bbolt.restore import RESTORED_NAME, random_cluster_id
 from kvserver.storage.filesystem import FileSystem, read_or_empty
 from kvserver.storage.member_record import MemberRecord, Peer, read_record, write_record
 from kvserver.storage.mvcc.store import Store
@@ -120,6 +120,8 @@ class Recovered:
     """Whether this start has found no data, and has created or joined a cluster."""
     has_founded_alone: bool = False
     """Whether this start has created a cluster with only this member."""
+    has_restore_marker: bool = False
+    """Whether a restore has left it to the server to raise the revision."""
 
     @property
     def member_id(self) -> int:
@@ -184,6 +186,7 @@ def recover(
     wal_path = os.path.relpath(wal_dir, directory)
     recovered.record = recovered.record._replace(wal_dir=wal_path, volumes=volumes)
     write_record(records_fs, directory, recovered.record)
+    recovered.has_restore_marker = fs.exists(os.path.join(directory, RESTORED_NAME))
     return recovered
 
 

@@ -23,10 +23,12 @@ from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
 from kvserver.app.bootstrap import check_and_adopt_wal_ids, map_bytes, with_members
+from kvserver.app.restored_data import needs_raise
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import DamagedData, FatalError, RequestError
 from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.member.applying.conf_changes import change_membership
+from kvserver.member.consensus.revision_raise import is_raise
 from kvserver.membership import Membership
 from kvserver.membership.codec import decode_conf_state, decode_member, encode_conf_state
 from kvserver.membership.legacy_image import (
@@ -55,6 +57,7 @@ from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
+from kvserver.storage.bbolt.restore import leave_raise_to_server
 from kvserver.storage.bbolt.spool import ImageBuilder
 from kvserver.storage.datadir import (
     DataDir,
@@ -126,6 +129,8 @@ def from_etcd(
                 _check_quota(backend, point, limits.quota_bytes)
                 if peer_tls_problem and _has_tls_peers(backend, point, replayed):
                     raise FatalError(peer_tls_problem)
+                if needs_raise(point, backend):
+                    leave_raise_to_server(fs, layout)
         write_format(fs, layout)
     took = monotonic() - began
     log.info("converted the data directory of etcd", revisions=progress.revisions, took=took)
@@ -164,6 +169,11 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
             check_and_adopt_wal_ids(record, point.contents.metadata)
         with _open_backend(fs, layout.database) as backend:
             index = backend.applied_position.consistent_index
+        if any(is_raise(entry) for entry in point.contents.entries if entry.index > index):
+            raise FatalError(
+                "the member was stopped while it raised the revision after a restore; start it and "
+                "let it catch up first"
+            )
         with _open_backend(fs, _source_database_path(fs, layout, point, index)) as backend:
             membership = Membership(backend)
             membership.restore()

@@ -14,6 +14,7 @@ from kvserver.app.bootstrap import Recovered, make_state, with_members
 from kvserver.app.cluster_member import ClusterMember
 from kvserver.app.known_history import history_id
 from kvserver.app.member_parts import MemberParts
+from kvserver.app.restored_data import is_from_restore
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.auth.store import AuthStore
 from kvserver.auth.token_options import make_tokens
@@ -130,6 +131,7 @@ class Core:
             deps.clients,
             deps.plan,
             self._membership_changed,
+            is_restored=recovered.has_restore_marker and is_from_restore(node.storage.snapshot),
         )
         self.member = member
         if interrupted_compaction is not None:

@@ -15,6 +15,7 @@ from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.consensus.membership_tracker import MembershipTracker
 from kvserver.member.consensus.pause_detector import PauseDetector
 from kvserver.member.consensus.raft_messages import Network, RaftInbox, RaftMessageQueue
+from kvserver.member.consensus.revision_raise import RevisionRaise
 from kvserver.member.consensus.ticker import Ticker
 from kvserver.member.disk.defragmenter import Defragmenter
 from kvserver.member.disk.storage import MemberStorage
@@ -44,7 +45,8 @@ class MemberParts:
     service get only the parts that they use.
 
     `clients` is the state of the client connections. `plan` orders the work in a raft `Ready`.
-    `on_membership` is called when the member list has changed."""
+    `on_membership` is called when the member list has changed. `is_restored` says whether a restore
+    has left it to the server to raise the revision."""
 
     def __init__(
         self,
@@ -57,6 +59,8 @@ class MemberParts:
         clients: Traffic,
         plan: Plan,
         on_membership: Callable[[], None],
+        *,
+        is_restored: bool,
     ) -> None:
         self.runtime = runtime
         self.node = node
@@ -125,7 +129,10 @@ class MemberParts:
         """Sends past events to the watchers that are behind."""
 
         # Consensus
-        self.messages = RaftMessageQueue(runtime, node, inbox, network)
+        revision_raise = RevisionRaise(
+            runtime, node, state, storage.retention, is_restored=is_restored
+        )
+        self.messages = RaftMessageQueue(runtime, node, inbox, network, revision_raise)
         self.timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
         pauses = PauseDetector(
             runtime.clock.monotonic(), runtime.config.heartbeat_seconds, runtime.election_seconds
@@ -175,6 +182,7 @@ class MemberParts:
             storage=storage,
             inbox=inbox,
             messages=self.messages,
+            revision_raise=revision_raise,
             proposals=self.proposals,
             reads=self.reads,
             apply_loop=self.apply_loop,

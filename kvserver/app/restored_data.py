@@ -8,9 +8,17 @@ from itertools import chain
 
 from kvserver.app.bootstrap import Recovered
 from kvserver.raft.types import Snapshot
-from kvserver.storage.backend.tables import META, SCHEDULED_COMPACT_REVISION
+from kvserver.storage.backend.api import Backend
+from kvserver.storage.backend.tables import (
+    FINISHED_COMPACT_REVISION,
+    META,
+    SCHEDULED_COMPACT_REVISION,
+)
 from kvserver.storage.bbolt.importer import COPIED_TABLES
 from kvserver.storage.bbolt.restore import FIRST_TERM
+from kvserver.storage.snap.starting_point import StoredLog
+
+_AFTER_ALL_REVISIONS = b"\xff"
 
 
 def is_from_restore(snapshot: Snapshot | None) -> bool:
@@ -19,6 +27,19 @@ def is_from_restore(snapshot: Snapshot | None) -> bool:
     if snapshot is None:
         return False
     return snapshot.term == FIRST_TERM and snapshot.index == len(snapshot.conf_state.voters)
+
+
+def needs_raise(log: StoredLog, backend: Backend) -> bool:
+    """Whether etcd's directory comes from a restore that has kept the revisions, and has never
+    served. `backend` has its converted database."""
+    if not is_from_restore(log.snapshot) or any(entry.data for entry in log.contents.entries):
+        return False
+    # --bump-revision leaves an empty record and an unfinished compaction at the new revision. If
+    # the compaction is finished, the record is from an earlier restore.
+    scheduled = backend.get_from(META, SCHEDULED_COMPACT_REVISION)
+    if scheduled is None or scheduled == backend.get_from(META, FINISHED_COMPACT_REVISION):
+        return True
+    return backend.scan(scheduled, _AFTER_ALL_REVISIONS, 2) != [(scheduled, b"")]
 
 
 def restored_digest(recovered: Recovered) -> int:

@@ -78,6 +78,7 @@ class Applier:
             Kind.PUT: self._put,
             Kind.DELETE_RANGE: self._delete_range,
             Kind.COMPACTION: self._compact,
+            Kind.RAISE_REVISION: self._raise_revision,
             Kind.LEASE_GRANT: self._lease_grant,
             Kind.LEASE_REVOKE: self._lease_revoke,
             Kind.LEASE_CHECKPOINT: self._lease_checkpoint,
@@ -199,6 +200,10 @@ class Applier:
 
     def _compact(self, request: rpc_pb2.CompactionRequest, now: float) -> Result:
         self._on_compaction(self.store.compact(request.revision))
+        return self.store.revision, b""
+
+    def _raise_revision(self, request: internal_pb2.RaiseRevisionRequest, now: float) -> Result:
+        self._on_compaction(self.store.raise_revision(request.revision))
         return self.store.revision, b""
 
     # -- leases

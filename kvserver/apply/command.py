@@ -62,6 +62,7 @@ class Kind(IntEnum):
     CLUSTER_MEMBER_ATTR_SET = 1301
     DOWNGRADE_INFO_SET = 1302
     DOWNGRADE_VERSION_TEST = 9900
+    RAISE_REVISION = 30000
 
 
 OPERATIONS: Final = {kind: "".join(map(str.capitalize, kind.name.split("_"))) for kind in Kind}

@@ -347,7 +347,8 @@ _define_flags(
     ("force-new-cluster", BOOL, "false",
      "Start a new one-member cluster with the data of this member."),
     ("keep-revisions", BOOL, "false",
-     "With --force-new-cluster, keep the revision and the history. Only safe if no write is lost."),
+     "Keep the revision and the history after --force-new-cluster or etcdutl's restore. If a write "
+     "is lost, all clients must then be restarted."),
     ("unsafe-no-fsync", BOOL, "false",
      "Don't sync files; a power failure can lose acknowledged data."),
 )  # fmt: skip

@@ -23,6 +23,7 @@ from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.consensus.membership_tracker import MembershipTracker
 from kvserver.member.consensus.pause_detector import PauseDetector
 from kvserver.member.consensus.raft_messages import RaftInbox, RaftMessageQueue
+from kvserver.member.consensus.revision_raise import RevisionRaise
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.event_log import EventLog
 from kvserver.member.failpoint_delay import FailpointDelay
@@ -63,6 +64,7 @@ class MemberLoop:
         storage: MemberStorage,
         inbox: RaftInbox,
         messages: RaftMessageQueue,
+        revision_raise: RevisionRaise,
         proposals: ProposalQueue,
         reads: ReadIndexQueue,
         apply_loop: ApplyLoop,
@@ -86,6 +88,8 @@ class MemberLoop:
         """The received raft messages that raft hasn't seen yet."""
         self._messages = messages
         """Passes received messages to raft, and sends raft's messages."""
+        self._raise = revision_raise
+        """Raises the revision after a restore."""
         self._proposals = proposals
         """The writes of this member's clients, until they are applied."""
         self._reads = reads
@@ -142,6 +146,8 @@ class MemberLoop:
             self._messages.step_received(
                 is_leader=self._leadership.is_leader, drops_appends=self._storage.is_disk_behind
             )
+        if self._raise.is_active:
+            self._raise.advance()
         if self._messages.peer_proposals:
             self._messages.step_peer_proposals(now, may_append=self._storage.may_append)
         if self._proposals.new:

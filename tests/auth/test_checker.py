@@ -362,6 +362,7 @@ def test_every_raft_entry_type_is_authorized_at_apply_or_before_its_proposal() -
         Kind.CLUSTER_MEMBER_ATTR_SET,
         Kind.DOWNGRADE_INFO_SET,
         Kind.DOWNGRADE_VERSION_TEST,
+        Kind.RAISE_REVISION,
     }
     setup.leases = {7: [b"zz"]}
     requests = {

@@ -126,9 +126,30 @@ def test_keydeck_starts_on_a_data_directory_restored_by_etcdutl(
     if has_run:
         with running(etcd):
             describe(etcd)
-    with running(keydeck_server(data)) as restored:
+    with running(keydeck_server(data, flags=() if has_run else ["--keep-revisions"])) as restored:
         assert describe(restored) == describe(source)
         change(restored)
+
+
+@EVERY_FORMAT
+def test_keydeck_raises_the_revision_of_a_data_directory_restored_by_etcdutl(
+    release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
+) -> None:
+    """The result equals that of etcdutl's own --bump-revision, even during an alarm."""
+    source = start_etcd(release)
+    fill(source)
+    snapshot, data = tmp_path / "etcd.db", tmp_path / "restored" / "data"
+    save(source, snapshot)
+    restore_real(release, snapshot, data)
+    with running(keydeck_server(data)) as restored:
+        raised = describe(restored)
+    bump = raised["revision"] - describe(source)["revision"]
+    assert bump > 10**9
+    reference = etcd_release()
+    arguments = [*restore_arguments(snapshot, tmp_path / "bumped"), f"--bump-revision={bump}"]
+    assert run_tool([etcdutl(reference), *arguments, "--mark-compacted"]).returncode == 0
+    with running(etcd_server(reference, tmp_path / "bumped")) as bumped:
+        assert describe(bumped) == raised
 
 
 def test_restored_keydeck_behaves_like_restored_etcd(

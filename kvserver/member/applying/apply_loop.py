@@ -327,6 +327,8 @@ class ApplyLoop:
             times.batch_kind = kind
             times.batch.append((request, proposal))
             return
+        if kind is Kind.RAISE_REVISION:
+            self._hub.history_replaced()
         is_history = index <= self._node.last_replayed_index
         times.note(kind, request, proposal, failure, is_history)
         if failure is None and kind in LOGGED_KINDS:

@@ -23,6 +23,7 @@ from kvserver.errors import FatalError
 from kvserver.limits import PEER_FOREIGN_PROPOSALS_MAX, PEER_STREAM_MESSAGES_MAX
 from kvserver.member.applying.conf_changes import is_readable_conf_change
 from kvserver.member.consensus.commit_broadcaster import CommitBroadcaster
+from kvserver.member.consensus.revision_raise import RevisionRaise
 from kvserver.member.runtime import Runtime
 from kvserver.platform import failpoints
 from kvserver.raft.errors import DropReason, ProposalDropped
@@ -113,7 +114,14 @@ def _failpoint_drops(messages: Sequence[Message]) -> bool:
 class RaftMessageQueue:
     """Passes messages between the network and raft. Used only on the event loop."""
 
-    def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        node: RawNode,
+        inbox: RaftInbox,
+        network: Network,
+        revision_raise: RevisionRaise,
+    ) -> None:
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
         """Message sends and snapshot installations that wait for a WAL write, oldest first."""
         self.peer_proposals: list[Message] = []
@@ -121,6 +129,7 @@ class RaftMessageQueue:
         self._node = node
         self._inbox = inbox
         self._network = network
+        self._raise = revision_raise
         self._held: deque[tuple[float, Message]] = deque()
         """Proposals of other members that wait for a leader, each with its arrival time."""
         self._persisted_number = 0
@@ -143,6 +152,8 @@ class RaftMessageQueue:
         inbox = self._inbox
         received = inbox.received
         inbox.received = []
+        if self._raise.is_active:
+            received = self._raise.incoming(received)
         step = self._node.step
         for message in received:
             kind = message.type
@@ -215,6 +226,8 @@ class RaftMessageQueue:
     def send(self, messages: Sequence[Message]) -> None:
         is_leader = self._node.is_leader
         failpoints.hit("raftBeforeLeaderSend" if is_leader else "raftBeforeFollowerSend")
+        if self._raise.is_active:
+            messages = self._raise.outgoing(messages)
         self._network.send(messages)
 
     def send_after_persist(self, step: SendAfterPersist) -> None:

@@ -59,6 +59,8 @@ class LogRetention:
         membership: Membership,
         stats: StorageStats,
     ) -> None:
+        self.discarded_index = 0
+        """The index of an entry that must leave the log as soon as it is flushed, or 0."""
         self._config = runtime.config
         self._bytes_per_entry = runtime.limits.log_bytes_per_entry
         self._clock = runtime.clock
@@ -100,7 +102,12 @@ class LogRetention:
             self._logged_index = durable_index
         entries_max = self._config.snapshot_count
         bytes_max = max(entries_max, SNAPSHOT_ENTRIES) * self._bytes_per_entry
-        if durable_index - self._snapshot_index <= entries_max and self._logged_bytes <= bytes_max:
+        is_due = (
+            durable_index - self._snapshot_index > entries_max
+            or self._logged_bytes > bytes_max
+            or log.offset < self.discarded_index <= durable_index
+        )
+        if not is_due:
             return
         self._logged_bytes = 0
         self._is_snapshot_under_way = True
@@ -143,6 +150,8 @@ class LogRetention:
         """Compact the in-memory raft log, keeping some entries for slow followers (spec/storage.md
         §3). Large entries are kept only if sending them costs less than sending the database."""
         log = self._node.storage
+        if self.discarded_index <= index:
+            log.compact(self.discarded_index)
         kept_entries = self._config.snapshot_catchup_entries
         database_bytes = self._backend.size_in_use_bytes + self._backend.pending_bytes
         guaranteed_bytes = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry

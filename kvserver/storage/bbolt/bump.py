@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
+from kvserver.limits import RAISED_REVISION_MIN, REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 
 
 class WrongClock(KeydeckError):
@@ -55,3 +55,7 @@ class ClockBump:
 
 
 Bump = FixedBump | ClockBump
+SHARED_BUMP = FixedBump(RAISED_REVISION_MIN)
+"""The default for several members, which must all get the same revision. Their first leader raises
+it further from its clock, unless most of them run etcd or Keydeck 0.2.0
+(member/consensus/revision_raise.py)."""

@@ -43,17 +43,20 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.record_size import stored_bytes
 from kvserver.storage.backend.tables import MEMBERS, SMALL_TABLES
 from kvserver.storage.bbolt.backup_file import open_backup
-from kvserver.storage.bbolt.bump import Bump
+from kvserver.storage.bbolt.bump import SHARED_BUMP, Bump
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.bbolt.tables import Contents
 from kvserver.storage.datadir import LOCK_NAME, STAGING_NAME, DataDir, make_directory, prepare
-from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle
+from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle, replace_file
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
 
 FIRST_TERM = 1
+RESTORED_NAME = "restored"
+"""An empty file in `member/`, which tells the server to raise the revision if the cluster has not
+served since its restore (member/consensus/revision_raise.py)."""
 NEW_LOG_BYTES = 2 * WAL_SEGMENT_BYTES
 """The size of a new log: its first segment, and the preallocated next segment."""
 OnProgress = Callable[[int, int], object]
@@ -139,6 +142,8 @@ def restore(
                 snapshot, restored = _fill_backend(
                     staging, contents, cluster, bump, open_backend, on_progress
                 )
+            if bump is SHARED_BUMP:
+                leave_raise_to_server(fs, staging)
             if _has_separate_wal_directory(target):
                 # Check again, because the lock doesn't protect a separate WAL directory.
                 _refuse_used_wal(fs, target)
@@ -151,6 +156,10 @@ def restore(
         fs.rename(staging.member, target.member)
         on_error.pop_all()
     return restored
+
+
+def leave_raise_to_server(fs: FileSystem, layout: DataDir) -> None:
+    replace_file(fs, os.path.join(layout.member, RESTORED_NAME), b"")
 
 
 def _opened(source: str | Contents, *, needs_digest: bool) -> AbstractContextManager[Contents]:

@@ -88,11 +88,13 @@ class Compactions:
         self.open_reads = OpenReads()
         """The Range and HashKV requests in progress, which a compaction has to wait for."""
 
-    def schedule(self, revision: int, previous: int) -> CompactionJob:
+    def schedule(
+        self, revision: int, previous: int, *, may_keep_hash: bool = True
+    ) -> CompactionJob:
         """Queue a compaction to `revision`, and return its job. `previous` is the revision of the
         preceding compaction."""
         # Keep the hash only if the previous compaction has removed all its records (X5).
-        keeps_hash = previous == self.finished_revision
+        keeps_hash = may_keep_hash and previous == self.finished_revision
         job = CompactionJob(self, revision, previous, keeps_hash)
         failpoints.hit("compactBeforeCommitScheduledCompact")
         self.backend.put(META, SCHEDULED_COMPACT_REVISION, revision_key(revision, 0))

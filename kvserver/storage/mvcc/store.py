@@ -200,6 +200,22 @@ class Store:
         self.compact_revision = revision
         return self.compactions.schedule(revision, previous)
 
+    def raise_revision(self, revision: int) -> CompactionJob:
+        """Continue at `revision`, and compact to it. The result equals that of a restore with
+        `--bump-revision`, including its empty record (spec/bbolt.md R5). Raises `Compacted` unless
+        `revision` is higher than the current revision."""
+        if revision <= self.revision:
+            raise Compacted
+        key = revision_key(revision, 0)
+        self.backend.append(key, b"")
+        self.index.add_put(b"", key, 0, 0)
+        self.index.changes_floor = revision
+        previous = self.compact_revision
+        self.revision = revision
+        self.compact_revision = revision
+        # Members that get the database instead of this change have no hash of this compaction.
+        return self.compactions.schedule(revision, previous, may_keep_hash=False)
+
     # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:

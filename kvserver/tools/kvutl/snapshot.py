@@ -17,12 +17,11 @@ import click
 from kvserver.backup import snapshot_file
 from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
-from kvserver.limits import RAISED_REVISION_MIN
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.private_files import unwinding_on_signals
 from kvserver.platform.url_resolution import resolve_host, resolved_url
 from kvserver.storage.bbolt.backup_file import open_backup
-from kvserver.storage.bbolt.bump import Bump, ClockBump, FixedBump
+from kvserver.storage.bbolt.bump import SHARED_BUMP, Bump, ClockBump, FixedBump
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.restore import NewCluster, Restored, RestoreRefused, refuse_used_target
 from kvserver.storage.bbolt.status import image_status
@@ -42,9 +41,6 @@ from kvserver.tools.kvutl.options import UtlSettings, path_argument
 from kvserver.tools.kvutl.owner import refuse_unsafe_links, restore_as_owner
 
 BUMP_MAX = 2**62
-SHARED_BUMP = FixedBump(RAISED_REVISION_MIN)
-"""The default for several members. They must all get the same revision, so they can't use their
-clocks."""
 GROWTH_FACTOR_MAX = 1.1
 GROWTH_BYTES_MAX = 4_000_000
 """A restore prints a warning if the database is larger than the snapshot by more than both
@@ -250,8 +246,8 @@ def _describe(result: Restored, bump: Bump | None, source: str) -> Iterator[str]
     )
     if bump is SHARED_BUMP:
         yield (
-            "If this cluster was restored or recovered since the snapshot was saved, clients may "
-            "have seen these revisions already. Then restore one member alone, and add the others."
+            "The first leader raises the revision further, above those of earlier restores, if a "
+            "majority of the members runs Keydeck 0.3.0 or later."
         )
 
 

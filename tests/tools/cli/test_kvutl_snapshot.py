@@ -446,7 +446,7 @@ def test_restore_with_keep_revisions_says_that_clients_must_restart(workdir, cap
     assert "Kept the revisions" in capsys.readouterr().err
 
 
-def test_restoring_three_members_twice_repeats_the_revision_and_says_so(workdir, capsys) -> None:
+def test_three_restored_members_get_a_fixed_bump_that_their_leader_raises(workdir, capsys) -> None:
     file = saved(workdir, {"key": RECORDS})
     members = "--initial-cluster=" + ",".join(f"{name}=http://{name}:2380" for name in "abc")
     for attempt, name in itertools.product("12", "abc"):
@@ -455,7 +455,7 @@ def test_restoring_three_members_twice_repeats_the_revision_and_says_so(workdir,
             run(["snapshot", "restore", file, members, *place, "--data-dir", name + attempt]) == 0
         )
         assert restored_tables(name + attempt)["key"] == [*RECORDS, (revision(10**9 + 4), b"")]
-        assert "Then restore one member alone" in capsys.readouterr().err
+        assert "The first leader raises the revision further" in capsys.readouterr().err
 
 
 def test_restored_members_share_a_cluster_id_only_if_they_have_the_same_data(workdir: Path) -> None:
