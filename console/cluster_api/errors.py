@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvserver.admin.batches import is_too_large
 from kvserver.admin.endpoint_guard import NOWHERE, ONLY_FOREIGN
 from kvserver.client import CallFailed, errors
-from kvserver.errors import AuthFailed, Code, NoSpace, RequestTooLarge, TooManyOps
+from kvserver.errors import AuthFailed, NoSpace
 
 
 class ClusterError(Exception):
@@ -86,14 +87,8 @@ def domain_error(error: CallFailed) -> ClusterError:
     if error.endpoint == str(NOWHERE) and not error.is_outcome_unknown:
         return OtherCluster(error.code.name, ONLY_FOREIGN, "")
     kind = KINDS.get(type(error), ClusterError)
-    if kind is ClusterError and _is_too_large(error):
+    if kind is ClusterError and is_too_large(error):
         kind = TooLarge
     elif error.message == AuthFailed.message:
         kind = SignInRejected
     return kind(error.code.name, error.reason, error.endpoint)
-
-
-def _is_too_large(error: CallFailed) -> bool:
-    if error.message in (RequestTooLarge.message, TooManyOps.message):
-        return True
-    return error.code is Code.RESOURCE_EXHAUSTED and "larger than max" in error.message

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol, TypeVar
 
+from kvserver.client import CallFailed
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
+from kvserver.errors import Code, RequestTooLarge, TooManyOps
 from kvserver.limits import REQUEST_BYTES_MAX
 
 OPS_MAX = 128
@@ -116,6 +118,13 @@ def transactions(changes: Sequence[Change]) -> Iterable[Sequence[Change]]:
     if 0 < len(changes) <= OPS_MAX and request_bytes(changes) <= REQUEST_BYTES_MAX:
         return [changes]
     return batched(changes)
+
+
+def is_too_large(failure: CallFailed) -> bool:
+    """Whether a request or its response has exceeded a limit, so that a smaller one may succeed."""
+    if failure.message in (RequestTooLarge.message, TooManyOps.message):
+        return True
+    return failure.code is Code.RESOURCE_EXHAUSTED and "larger than max" in failure.message
 
 
 def txn_of(batch: Sequence[Change]) -> Txn:

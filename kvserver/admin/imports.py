@@ -4,12 +4,13 @@ keys are deleted, and which values get a warning."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
 from kvserver.admin.deletion_guard import objection
 from kvserver.admin.values.key_files import KeyFileEntry, KeyFileError, KeyValue, key_digest
+from kvserver.admin.values.key_mappings import Split
 from kvserver.admin.values.value_check import is_text, problem_of
 
 K = TypeVar("K", bound=KeyValue)
@@ -27,15 +28,32 @@ def as_folder(prefix: bytes) -> bytes:
 
 
 class ImportScope:
-    """The keys of one import. `prefix` is added to each key of the file. If `pruned` isn't empty,
-    the other keys under that prefix are deleted.
+    """The keys of one import, which may have several files.
 
-    Call `placed`, `deleted` and `check_deletions` in this order, and write nothing before that."""
+    `stripped` is removed from each key of a file, and then `prefix` is added. If `pruned` isn't
+    empty, the other keys under that prefix are deleted. Keys under `excluded` are neither written
+    nor deleted.
 
-    def __init__(self, prefix: bytes = b"", pruned: bytes = b"") -> None:
+    Before you write, call `placed` for each file, and then `split_check.check_splits`,
+    `check_keys`, `deleted` and `check_deletions`."""
+
+    def __init__(
+        self,
+        prefix: bytes = b"",
+        pruned: bytes = b"",
+        stripped: bytes = b"",
+        excluded: Sequence[bytes] = (),
+    ) -> None:
         self.prefix = as_folder(prefix)
         self.pruned = as_folder(pruned)
-        self._imported: set[bytes] = set()
+        self.stripped = as_folder(stripped)
+        self.excluded = tuple(map(as_folder, excluded))
+        self.excluded_count = 0
+        """How many of the files' keys are excluded."""
+        self.splits: dict[bytes, int | None] = {}
+        """The `Split.length` at each key of the cluster where a file has a mapping or a list."""
+        self._imported: dict[bytes, tuple[str, int]] = {}
+        """The file and the hash of the value, by the digest of the key."""
         self._kept_folders: tuple[bytes, ...] = ()
         self._file_folder = self.prefix
         """The folder that the file describes: `prefix`, or else the deepest folder that has all of
@@ -49,48 +67,118 @@ class ImportScope:
         """Whether the keys are put under one prefix, and deleted under another."""
         return bool(self.prefix and self.pruned) and self.prefix != self.pruned
 
-    def placed(self, entries: Iterable[KeyFileEntry]) -> Iterator[KeyFileEntry]:
-        """Yield the entries with their keys in the cluster. Raises `KeyFileError` if there are
-        none, none under `pruned`, or if all would get `prefix` twice."""
-        doubled_prefix = self._key_of(self.prefix)
-        is_doubled = doubled_prefix != self.prefix
-        for entry in entries:
-            key = self._key_of(entry.key)
-            is_doubled = is_doubled and key.startswith(doubled_prefix)
-            if self._has(key):
-                raise KeyFileError(f"duplicate key {_text(key)!r}")
-            self._imported.add(key_digest(key))
-            if self.pruned and key.startswith(self.pruned):
-                self._file_folder = self._shared_folder(
-                    key, self._file_folder or self._parent(key + b"/")
-                )
-            yield replace(entry, key=key)
-        if not self._imported:
+    @property
+    def stray_exclusion(self) -> bytes:
+        """An excluded prefix that isn't inside the import's folder, and so is probably a mistake
+        that leaves keys unprotected. Empty if there is none."""
+        folder = self.prefix or self.pruned
+        strays = (one for one in self.excluded if one == folder or not one.startswith(folder))
+        return next(strays, b"")
+
+    def placed(
+        self, items: Iterable[KeyFileEntry | Split], source: str = ""
+    ) -> Iterator[KeyFileEntry]:
+        """Yield the entries of the file `source` with their keys in the cluster, except those that
+        are excluded or that an earlier file has. Raises `KeyFileError` if the file is empty or
+        contradicts an earlier one, or if all its keys would get `prefix` twice."""
+        doubled_prefix = self._prefixed(self.prefix)
+        is_empty = True
+        doubling: set[bool] = set()
+        for item in items:
+            is_empty = is_empty and not item.key
+            if isinstance(item, Split):
+                self._add_split(item)
+                continue
+            key = self.key_of(item.key)
+            doubling.add(doubled_prefix != self.prefix and key.startswith(doubled_prefix))
+            if self.is_excluded(key):
+                self.excluded_count += 1
+            elif self._add_key(key, item.value, source):
+                yield replace(item, key=key)
+        if is_empty:
             raise KeyFileError("the file has no keys")
-        if is_doubled:
+        if doubling == {True}:
             raise KeyFileError(
-                f"all keys of the file already begin with {_text(self.prefix)}, so they would be "
-                f"stored under {_text(doubled_prefix)}. Import the file without adding a prefix"
+                f"all keys of the file already begin with {key_text(self.prefix)}, so they would "
+                f"be stored under {key_text(doubled_prefix)}. Import the file without adding a "
+                "prefix"
+            )
+
+    def _add_key(self, key: bytes, value: bytes, source: str) -> bool:
+        """Record a key, and return whether it is new."""
+        digest = key_digest(key)
+        if digest in self._imported:
+            earlier_source, value_hash = self._imported[digest]
+            if earlier_source == source:
+                raise KeyFileError(f"duplicate key {key_text(key)!r}")
+            if value_hash != hash(value):
+                raise KeyFileError(
+                    f"the key {key_text(key)} has a different value in {earlier_source}"
+                )
+            return False
+        self._imported[digest] = source, hash(value)
+        if self.pruned and key.startswith(self.pruned):
+            folder = self._file_folder or self._parent(key + b"/")
+            self._file_folder = self._shared_folder(key, folder)
+        return True
+
+    def _add_split(self, split: Split) -> None:
+        if not (split.key + b"/").startswith(self.stripped):
+            return  # a parent of the stripped prefix
+        key = self._prefixed(split.key[len(self.stripped) :])
+        if not key or self.is_excluded(key):
+            return
+        # Two lists at one key would be merged item by item, which neither author has meant.
+        earlier = self.splits.get(key)
+        if earlier is None:
+            self.splits[key] = split.length
+        elif split.length not in (None, earlier):
+            raise KeyFileError(f"the list {key_text(key)} is given twice, with different items")
+
+    def key_of(self, name: bytes) -> bytes:
+        """Return the cluster's key for a name in a file. Raises `KeyFileError` if there is none."""
+        if not name.startswith(self.stripped):
+            raise KeyFileError(
+                f"the key {key_text(name)} doesn't begin with {key_text(self.stripped)}, so that "
+                "prefix can't be removed"
+            )
+        if key := self._prefixed(name.removeprefix(self.stripped)):
+            return key
+        raise KeyFileError(f"the key {key_text(name)} would be empty without its prefix")
+
+    def is_excluded(self, key: bytes) -> bool:
+        return (key + b"/").startswith(self.excluded)
+
+    def has(self, key: bytes) -> bool:
+        """Whether one of the files has this key of the cluster."""
+        return key_digest(key) in self._imported
+
+    def check_keys(self) -> None:
+        """Raise `KeyFileError` if the files have no keys to import, or none under `pruned`."""
+        if not self._imported:
+            raise KeyFileError(
+                "the file has no keys" + (" that aren't excluded" if self.excluded_count else "")
             )
         if self.pruned and not self._file_folder:
             raise KeyFileError(
-                f"the file has no key under {_text(self.pruned)}, so the import would delete all "
-                "keys there. Check the file and the prefix"
+                f"the file has no key under {key_text(self.pruned)}, so the import would delete "
+                "all keys there. Check the file and the prefix"
             )
 
     def keep(self, name: bytes) -> None:
         """Protect the keys of a file or directory that the import skips from deletion."""
-        self._kept_folders += (self._key_of(name) + b"/",)
+        if name.startswith(self.stripped):
+            self._kept_folders += (self.key_of(name) + b"/",)
 
     def deleted(self, existing: Iterable[K]) -> Iterator[K]:
         """Yield the keys to delete. `existing` has all of the cluster's keys under `pruned`.
 
         A key with a lease stays, because it belongs to a running program, like a lock."""
         for kv in existing:
-            if kv.lease:
+            if kv.lease or self.is_excluded(kv.key):
                 continue
             self._permanent_count += 1
-            if not self._has(kv.key) and not (kv.key + b"/").startswith(self._kept_folders):
+            if not self.has(kv.key) and not (kv.key + b"/").startswith(self._kept_folders):
                 self._deletions_by_folder[self._shown_folder(kv.key)] += 1
                 self._deletions_outside += not kv.key.startswith(self._file_folder)
                 yield kv
@@ -102,18 +190,18 @@ class ImportScope:
         A prefix that is too short deletes keys outside the file's folder, however few they are.
         If the file is also imported under that prefix, it replaces most keys, like a wrong file."""
         count = self._deletions_by_folder.total()
-        outside = f"although the file describes only {_text(self._file_folder)}"
+        outside = f"although the file describes only {key_text(self._file_folder)}"
         suspicion = outside if self._deletions_outside else ""
         reason = objection(count, self._permanent_count, expected_count, suspicion)
         if not reason:
             return
         largest = self._deletions_by_folder.most_common(FOLDERS_SHOWN)
-        losses = [f"{number} in {_text(folder)}" for folder, number in largest]
+        losses = [f"{number} in {key_text(folder)}" for folder, number in largest]
         if rest := count - sum(number for _, number in largest):
             losses.append(f"{rest} in other folders")
         raise KeyFileError(
             f"the import would delete {count} of {self._permanent_count} keys under "
-            f"{_text(self.pruned)}, {reason}. It would delete {', '.join(losses)}. "
+            f"{key_text(self.pruned)}, {reason}. It would delete {', '.join(losses)}. "
             "Nothing was changed. Check the file and the prefix. If you do want to delete these "
             f"keys, state their number in {option}"
         )
@@ -135,11 +223,8 @@ class ImportScope:
         shared = self._shared_folder(key, self._file_folder)
         return key[: key.find(b"/", len(shared)) + 1] or shared
 
-    def _key_of(self, name: bytes) -> bytes:
+    def _prefixed(self, name: bytes) -> bytes:
         return self.prefix + (name.removeprefix(b"/") if self.prefix.endswith(b"/") else name)
-
-    def _has(self, key: bytes) -> bool:
-        return key_digest(key) in self._imported
 
 
 def syntax_warning(key: bytes, before: bytes | None, after: bytes) -> str:
@@ -150,5 +235,5 @@ def syntax_warning(key: bytes, before: bytes | None, after: bytes) -> str:
     return f"invalid {problem.format} in line {problem.line}: {problem.message}"
 
 
-def _text(key: bytes) -> str:
+def key_text(key: bytes) -> str:
     return key[:200].decode(errors="backslashreplace")

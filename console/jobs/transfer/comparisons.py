@@ -39,7 +39,8 @@ from console.domain.transfer.differences import (
 from console.jobs.transfer.plan import Expired, Plan, open_plan
 from kvserver.admin.history.changes import paired
 from kvserver.admin.imports import ImportScope, syntax_warning
-from kvserver.admin.values.key_files import KeyFileEntry, key_digest, read_entries
+from kvserver.admin.split_check import ClusterKeys, check_splits
+from kvserver.admin.values.key_files import KeyFileEntry, key_digest, read_entries, read_items
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 from kvserver.limits import REQUEST_BYTES_MAX
 
@@ -158,19 +159,33 @@ def _entry_difference(
     return found.with_caution(Caution.LARGE, when=found.change.size_bytes > REQUEST_BYTES_MAX)
 
 
+def _cluster_keys(reader: Reader) -> ClusterKeys:
+    def names(ranges: Sequence[KeyRange]) -> Iterator[bytes]:
+        return (key.key for keys in ranges for key in walk(reader, keys, 0, has_values=False))
+
+    return ClusterKeys(lambda keys: reader.keys_at(keys, 0), names, Denied)
+
+
 def from_upload(
-    reader: Reader, plan: Plan, kind: str, prefix: str, pruned: str, deletion_count: int | None
+    reader: Reader,
+    plan: Plan,
+    kind: str,
+    prefix: str,
+    pruned: str,
+    deletion_count: int | None,
+    stripped: str = "",
+    excluded: Sequence[str] = (),
 ) -> Differences:
     """Yield the differences that import the plan's source file, as `kvctl import` does.
 
-    `kind` is the file's format. `ImportScope` describes `prefix` and `pruned`. `deletion_count` is
-    the number of deletions that the user expects, if one was entered."""
-    scope = ImportScope(parse(prefix), parse(pruned))
+    `kind` is the file's format, and `ImportScope` describes the prefixes. `deletion_count` is the
+    number of deletions that the user expects, if one was entered."""
+    scope = ImportScope(parse(prefix), parse(pruned), parse(stripped), list(map(parse, excluded)))
     may_attach = _lease_checker(reader)
     notes = []
     invalid_count = 0
     with plan.source_path.open("rb") as file:
-        entries = scope.placed(read_entries(file, kind, must_be_complete=bool(pruned)))
+        entries = scope.placed(read_items(file, kind, must_be_complete=bool(pruned)))
         for entry, now in _with_current_keys(reader, entries):
             found = _entry_difference(entry, now, may_attach, restores=False)
             before = now.value if now else None
@@ -179,6 +194,10 @@ def from_upload(
                 if invalid_count <= WARNINGS_SHOWN:
                     notes.append(f"The new value of {show(entry.key[:200])} has {warning}.")
             yield found
+    check_splits(scope, _cluster_keys(reader), 'the field "Delete the other keys under"')
+    scope.check_keys()
+    if scope.excluded_count:
+        notes.append(f"Excluded keys in the file: {scope.excluded_count:,}. They aren't imported.")
     if pruned:
         for key in scope.deleted(walk(reader, prefix_range(scope.pruned), 0, has_values=True)):
             yield difference(None, key, _no_lease)

@@ -1,13 +1,15 @@
-"""Converts a nested JSON or YAML mapping to keys and values.
+"""Converts nested JSON or YAML to keys and values. `key_syntax.py` describes the nodes.
 
-For example, {"db": {"port": 5432, "hosts": ["a"]}} becomes the key db/port with the value 5432, and
-the key db/hosts with the value ["a"]. `key_syntax.py` describes the nodes of a mapping."""
+A file that is a mapping is split into one key for each value. {"db": {"port": 1, "hosts": ["a"]}}
+becomes db/port with the value 1, and db/hosts/0 with the value a. The value of an entry is never
+split, but stored as one JSON document."""
 
 from __future__ import annotations
 
 import json
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import yaml
@@ -16,46 +18,71 @@ from kvserver.admin.values.key_syntax import JsonNumber, KeyFileError, Unquoted
 
 Pairs = tuple[tuple[str, Any], ...]
 JSON_LITERAL = re.compile(r"true|false|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
+YAML_NUMBER = re.compile(
+    r"[-+]?(?:0[box][0-9a-f_]++|(?:\.[0-9_]++|[0-9][0-9_]*+(?:\.[0-9_]*+)?)(?:e[-+]?[0-9_]++)?)",
+    re.IGNORECASE,
+)
+"""Matches the numbers of YAML 1.2 and of Go's libraries, such as 1e3, 089 and 0o17. PyYAML follows
+YAML 1.1, and takes these for text."""
 YAML_RESOLVER: Any = yaml.SafeLoader("")
 
 
-def flattened(mapping: Pairs, folder: str = "") -> Iterator[tuple[str, str]]:
-    """Yield (key, value) for each value in a mapping. Raises `KeyFileError` if one is ambiguous."""
+@dataclass(frozen=True, slots=True)
+class Split:
+    """A mapping or a list whose items become the keys below `key`. The key of the whole file is
+    empty. `length` is the number of items in a list, and None for a mapping."""
+
+    key: bytes
+    length: int | None = None
+
+
+def flattened(node: Pairs | list[Any], folder: str = "") -> Iterator[tuple[str, Any] | Split]:
+    """Yield (key, value) for each value in a mapping or list, and a `Split` for each mapping and
+    list. Raises `KeyFileError` if something has no value that could be stored."""
+    is_list = isinstance(node, list)
+    yield Split(folder.encode(errors="surrogatepass"), len(node) if is_list else None)
     names: set[str] = set()
-    for name, node in mapping:
+    for name, item in zip(map(str, range(len(node))), node, strict=True) if is_list else node:
         key = f"{folder.removesuffix('/')}/{name.removeprefix('/')}" if folder else name
         if name in names:
             raise KeyFileError(f"duplicate key {key[:200]!r}")
         names.add(name)
         if not key:
             raise KeyFileError("a key must not be empty")
-        if node is None:
+        if item is None:
             raise KeyFileError(f'the key {key[:200]!r} has no value; write "" for an empty value')
-        if node == ():
+        if item == ():
             raise KeyFileError(
-                f'the key {key[:200]!r} is an empty mapping; remove it, or write "{{}}" in quotes'
+                f"the key {key[:200]!r} is an empty mapping, which can't be split into keys. Write "
+                "the value that your program expects there: for Traefik, that is true"
             )
-        if isinstance(node, tuple):
-            yield from flattened(node, key)
+        if isinstance(item, tuple | list):
+            yield from flattened(item, key)
         else:
-            yield key, node if isinstance(node, str) else _json_text(node, key)
+            yield key, item
 
 
-def _json_text(node: Any, key: str) -> str:
-    """Return a node in the value of `key` as JSON, with numbers as they were written."""
+def json_text(node: Any, place: str, field: str = "value") -> str:
+    """Return an entry's value as JSON, with numbers as they were written. For errors, `place` is
+    the entry's place in the file, and `field` is the nearest name."""
     if isinstance(node, list):
-        return f"[{', '.join(_json_text(item, key) for item in node)}]"
+        return f"[{', '.join(json_text(item, place, field) for item in node)}]"
     if isinstance(node, tuple):
-        fields = (f"{_json_text(str(name), key)}: {_json_text(item, key)}" for name, item in node)
-        return f"{{{', '.join(fields)}}}"
+        fields: dict[str, str] = {}
+        for name, item in node:
+            if name in fields:
+                raise KeyFileError(f"{place}: duplicate field {name[:200]!r} in the value")
+            fields[name] = f"{json.dumps(name, ensure_ascii=False)}: {json_text(item, place, name)}"
+        return f"{{{', '.join(fields.values())}}}"
     if isinstance(node, Unquoted):
-        if JSON_LITERAL.fullmatch(node):
-            return str(node)
+        if JSON_LITERAL.fullmatch(node) or node in ("True", "TRUE", "False", "FALSE"):
+            return node.lower() if node.isalpha() else str(node)
         tag = YAML_RESOLVER.resolve(yaml.ScalarNode, node, (True, False))
-        if isinstance(node, JsonNumber) or tag.endswith(("bool", "int", "float")):
+        is_number = isinstance(node, JsonNumber) or YAML_NUMBER.fullmatch(node)
+        if is_number or tag.endswith(("bool", "int", "float")):
             # The message omits the value, which may be a password.
             raise KeyFileError(
-                f"the list at the key {key[:200]!r} has an ambiguous value, such as no, 0755 or "
+                f"{place}: the field {field[:200]!r} has an ambiguous value, such as no, 0755 or "
                 "NaN; put it in quotes, or write true, false or a decimal number"
             )
     return json.dumps(node, ensure_ascii=False)

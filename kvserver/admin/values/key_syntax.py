@@ -25,18 +25,16 @@ LINE_CHARACTERS_MAX = 16 * 1024 * 1024
 """The length limit of a line or a JSON document: enough for the largest value that a server accepts
 by default, even with every byte escaped."""
 
-FIELDS_MAX = 100
-"""The maximum number of fields that are parsed for one entry. This limits memory, because a parsed
-field is many times larger than its text."""
+FIELDS_MAX = 300_000
+"""The limit on the fields of an entry, or of a document that is read as a whole. It limits memory,
+because a parsed field is many times larger than its text. etcdctl prints up to six for each key."""
 
-DOCUMENT_FIELDS_MAX = 300_000
-"""The limit on the fields of a document, which is read as a whole. etcdctl prints up to six fields
-for each key."""
-
+CONVERSION_ADVICE = "To convert TOML, INI and other formats, see `kvctl guide configuration`"
+JSON_COMMENT = "JSON can't have comments; remove them"
 LARGE_FILE_ADVICE = "use one line for each key, as `kvctl export` does"
 NOT_JSON = (
     "the file doesn't begin with a JSON object or list. A YAML file needs a name that ends in "
-    ".yaml, or `--format yaml` in kvctl. To convert other formats, see `kvctl guide configuration`"
+    f".yaml, or `--format yaml` in kvctl. {CONVERSION_ADVICE}"
 )
 NDJSON_ADVICE = (
     ". If the file has a JSON object on each line, as `kvctl export` prints by default, give it a "
@@ -47,6 +45,8 @@ SECOND_DOCUMENT = (
     "Put each document into its own file"
 )
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
+SECTION_HEADER = re.compile(r"\s*+\[++ *+[^\W\d][^{]*\]")
+"""Matches the first line of most TOML and INI files, which begins like a JSON list."""
 YAML_NULLS = ("", "~", "null", "Null", "NULL")
 
 
@@ -103,21 +103,31 @@ def _json_parts(text: IO[str]) -> Iterator[Part]:
     if not head:
         return
     number, document = head[0]
-    if not document.lstrip().startswith(("{", "[")):
-        raise KeyFileError(f"line {number}: {NOT_JSON}")
+    _check_beginning(document.lstrip(), number)
     for second_number, second in head[1:]:
         # Within one document, only a comma or a closing bracket can follow an object.
         if document.rstrip().endswith("}") and not second.lstrip().startswith((",", "}", "]")):
             for number, line in chain(head, lines):
-                yield Part(f"line {number}", _parse_json(line.rstrip(), number, FIELDS_MAX))
+                yield Part(f"line {number}", _parse_json(line.rstrip(), number))
             return
         document += "\n" * (second_number - number - 1) + second + text.read(LINE_CHARACTERS_MAX)
     _check_length(document, "the JSON document")
-    node = _parse_json(document.rstrip(), number, DOCUMENT_FIELDS_MAX)
+    node = _parse_json(document.rstrip(), number)
     if isinstance(node, list):
         yield from (Part(f"entry {position}", item) for position, item in enumerate(node, 1))
     else:
         yield Part(f"line {number}", node, is_document=True)
+
+
+def _check_beginning(text: str, line: int) -> None:
+    """Raise `KeyFileError` if the first line of a file shows that it isn't JSON."""
+    if text.startswith(("//", "/*")):
+        raise KeyFileError(f"line {line}: {JSON_COMMENT}")
+    if SECTION_HEADER.match(text):
+        raise KeyFileError(f"line {line}: this is a section of TOML or INI. {CONVERSION_ADVICE}")
+    if not text.startswith(("{", "[")):
+        comment = "JSON can't have comments, so " if text.startswith("#") else ""
+        raise KeyFileError(f"line {line}: {comment}{NOT_JSON}")
 
 
 def _filled_lines(text: IO[str]) -> Iterator[tuple[int, str]]:
@@ -135,11 +145,11 @@ def _check_length(text: str, name: str) -> None:
         )
 
 
-def _parse_json(text: str, line: int, fields_max: int) -> Any:
+def _parse_json(text: str, line: int) -> Any:
     """Parse the JSON that begins at `line`."""
     # Estimate the number of fields before parsing, from the punctuation outside of strings.
-    structure = JSON_STRING.sub("", text, count=2 * fields_max)
-    if max(structure.count(","), structure.count("[") + structure.count("{")) >= fields_max:
+    structure = JSON_STRING.sub("", text, count=2 * FIELDS_MAX)
+    if max(structure.count(","), structure.count("[") + structure.count("{")) >= FIELDS_MAX:
         raise KeyFileError(f"line {line}: too many fields; {LARGE_FILE_ADVICE}")
     try:
         return json.loads(
@@ -150,8 +160,9 @@ def _parse_json(text: str, line: int, fields_max: int) -> Any:
             parse_constant=JsonNumber,
         )
     except json.JSONDecodeError as error:
+        problem = JSON_COMMENT if text.startswith(("//", "/*", "#"), error.pos) else error.msg
         raise KeyFileError(
-            f"line {line + error.lineno - 1}: invalid JSON in column {error.colno}: {error.msg}"
+            f"line {line + error.lineno - 1}: invalid JSON in column {error.colno}: {problem}"
         ) from None
     except RecursionError:
         raise KeyFileError(f"line {line}: nested too deeply") from None
@@ -181,8 +192,7 @@ def yaml_parts(stream: SupportsRead[bytes]) -> Iterator[Part]:
             elif isinstance(event, yaml.SequenceEndEvent):
                 is_in_list = False
             elif isinstance(event, yaml.NodeEvent):
-                fields_max = FIELDS_MAX if is_in_list else DOCUMENT_FIELDS_MAX
-                node = _yaml_node(event, _limited(events, 2 * fields_max, _place(event)), 0)
+                node = _yaml_node(event, _limited(events, 2 * FIELDS_MAX, _place(event)), 0)
                 if is_in_list or node is not None:  # a document may be empty
                     yield Part(_place(event), node, is_document=not is_in_list)
     except yaml.reader.ReaderError as error:
@@ -194,8 +204,18 @@ def yaml_parts(stream: SupportsRead[bytes]) -> Iterator[Part]:
         mark = getattr(error, "problem_mark", None)
         place = f"line {mark.line + 1}: " if mark else ""
         problem = getattr(error, "problem", None) or str(error).splitlines()[0]
-        advice = NDJSON_ADVICE if "<document start>" in problem else ""
+        advice = _yaml_advice(problem, has_tabs=counter.has_tabs)
         raise KeyFileError(f"{place}invalid YAML: {problem}{advice}") from None
+
+
+def _yaml_advice(problem: str, *, has_tabs: bool) -> str:
+    """Explain the errors whose text doesn't name the cause."""
+    if "<document start>" in problem:
+        return NDJSON_ADVICE
+    if "cannot start any token" not in problem:
+        return ""
+    tabs = ". YAML must be indented with spaces, not with tabs" if has_tabs else ""
+    return f"{tabs}. Text that begins with @, ` or % needs quotes"
 
 
 class _LineCounter:
@@ -203,6 +223,7 @@ class _LineCounter:
     character. The parser checks each chunk as soon as it has read it."""
 
     def __init__(self, stream: SupportsRead[bytes]) -> None:
+        self.has_tabs = False
         self._stream = stream
         self._chunk = b""
         self._chunk_offset = 0
@@ -212,6 +233,7 @@ class _LineCounter:
         self._chunk_offset += len(self._chunk)
         self._chunk_line += self._chunk.count(b"\n")
         self._chunk = self._stream.read(size)
+        self.has_tabs |= b"\t" in self._chunk
         return self._chunk
 
     def line_at(self, offset: int) -> int:

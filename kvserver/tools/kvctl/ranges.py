@@ -7,9 +7,9 @@ from functools import cache
 
 import click
 
-from kvserver.admin.batches import Change, Leased, transactions, txn_of
+from kvserver.admin.batches import Change, Leased, is_too_large, transactions, txn_of
 from kvserver.admin.permissions import first_unwritable, user_of
-from kvserver.client import CallFailed
+from kvserver.client import CallFailed, Get
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.terminal import one_line
@@ -27,6 +27,23 @@ def all_keys(
     return connection.client.iterate(
         prefix, revision=revision, page_keys=page_keys, keys_only=keys_only
     )
+
+
+def read_all(connection: Connection, gets: Sequence[Get]) -> list[Sequence[kv_pb2.KeyValue]]:
+    """Return the keys that each of `gets` finds. Uses one transaction if the member accepts it."""
+    try:
+        responses = connection.client.txn(then=gets).responses
+    except CallFailed as failure:
+        if len(gets) == 1 or not is_too_large(failure):
+            raise
+        half = len(gets) // 2
+        return read_all(connection, gets[:half]) + read_all(connection, gets[half:])
+    return [response.response_range.kvs for response in responses]
+
+
+def read_keys(connection: Connection, keys: Iterable[bytes]) -> list[kv_pb2.KeyValue | None]:
+    """Read several keys. The result has None for a key that doesn't exist."""
+    return [kvs[0] if kvs else None for kvs in read_all(connection, [Get(key) for key in keys])]
 
 
 LEASED_OPTION = click.option(
@@ -68,14 +85,19 @@ def restoring_changes(
     return changes
 
 
+def missing_permission(connection: Connection, changes: Sequence[Change]) -> str:
+    """Describe the first change that the user is known to lack permission for, or return ""."""
+    client = connection.client
+    key = first_unwritable(client, (change.key for change in changes))
+    return (
+        f"the user {one_line(user_of(client.config))} may not write {one_line(key)}" if key else ""
+    )
+
+
 def require_writable(connection: Connection, changes: Sequence[Change]) -> None:
     """Raise `CommandFailed` if the user is known to lack permission for one of the changes."""
-    client = connection.client
-    if key := first_unwritable(client, (change.key for change in changes)):
-        raise CommandFailed(
-            f"permission denied: the user {one_line(user_of(client.config))} may not write "
-            f"{one_line(key)}. Nothing was changed"
-        )
+    if problem := missing_permission(connection, changes):
+        raise CommandFailed(f"permission denied: {problem}. Nothing was changed")
 
 
 def write_if_unmodified(connection: Connection, changes: Sequence[Change], advice: str = "") -> int:

@@ -97,14 +97,20 @@ def test_yaml_export_has_no_revisions() -> None:
     assert exported(b"k", b"v", 0, "yaml") == b"- key: k\n  value: v\n"
 
 
-KEYS = {"db/port": "5432", "db/ratio": "1.10", "on": "true", "hosts": '["ä", 1.50, {"a": null}]'}
+KEYS = {"db/port": "5432", "db/ratio": "1.10", "on": "true", "hosts/0": "ä"}
+KEYS |= {"hosts/1": "1.50", "hosts/2/a/0": "NO"}
 ENTRIES = [{"key": key, "value": value} for key, value in KEYS.items()]
 FORMS = [
     (
         "a.json",
-        '{"db/": {"port": 5432, "ratio": 1.10}\n, "on": true, "hosts": ["ä",1.50,{"a":null}]}',
+        '{"db/": {"port": 5432, "ratio": 1.10}\n, "on": true, '
+        '"hosts": ["ä",1.50,{"a":["NO"]}],"none":[]}',
     ),
-    ("a.YAML", "---\ndb:\n  port: 5432\n  ratio: 1.10\non: true\nhosts: [ä, 1.50, {a: ~}]\n---\n"),
+    (
+        "a.YAML",
+        "---\ndb:\n  port: 5432\n  ratio: 1.10\non: true\n"
+        "hosts: [ä, 1.50, {a: [NO]}]\nno: []\n---\n",
+    ),
     ("a.JSON", json.dumps(ENTRIES, indent=2)),
     ("a.Yml", json.dumps(ENTRIES)),
     ("a.ndjson", "\n" + "\n\n".join(json.dumps(entry, ensure_ascii=False) for entry in ENTRIES)),
@@ -169,11 +175,57 @@ def test_yaml_export_may_be_edited_but_needs_its_end(encoding, padding) -> None:
 
 
 def test_error_about_an_ambiguous_value_does_not_show_it() -> None:
-    with pytest.raises(KeyFileError, match="'users'") as raised:
-        read(b"users: [{password: 0123456}]", "yaml")
+    with pytest.raises(KeyFileError, match="line 1: the field 'password'") as raised:
+        read(b"- {key: users, value: [{password: 0123456}]}", "yaml")
     assert "123456" not in str(raised.value)
 
 
+KV = {"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "Yg=="}
+HEADER = {"cluster_id": 1, "member_id": 2, "revision": 2, "raft_term": 2, "leader_id": 2}
+
+
+@pytest.mark.parametrize(
+    ("document", "keys"),
+    [
+        ({"header": HEADER, "kvs": [KV], "count": 1, "future": 1}, {"a": "b"}),
+        ({"kvs": [KV]}, {"a": "b"}),
+        ({"header": HEADER}, {}),
+        (HEADER, {}),
+        ([KV | {"key": "db/port", "value": "5432"}], {"db/port": "5432"}),
+        ([KV | {"create_revision": "2", "mod_revision": "2"}], {"YQ==": "Yg=="}),
+        ({"kvs": ["a"], "revision": 1}, {"kvs/0": "a", "revision": "1"}),
+    ],
+)
+def test_output_of_etcdctl_is_told_from_similar_files(document, keys) -> None:
+    assert read(json.dumps(document).encode()) == keys
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+def test_mapping_or_list_in_an_entry_is_one_json_document(kind) -> None:
+    values = {"a": {"b": [1, True, None, "2", {}]}, "empty": [], "long": list(range(1000))}
+    lines = [json.dumps({"key": key, "value": value}) for key, value in values.items()]
+    keys = read(("\n---\n" if kind == "yaml" else "\n").join(lines).encode(), kind)
+    assert {key: json.loads(value) for key, value in keys.items()} == values
+
+
+def test_unquoted_yaml_in_an_entry_keeps_its_types() -> None:
+    data = b"- key: a\n  value: {host: 192.0.2.8, 80: 1.10, tls: True, day: 2001-01-01}"
+    expected = '{"host": "192.0.2.8", "80": 1.10, "tls": true, "day": "2001-01-01"}'
+    assert read(data, "yaml") == {"a": expected}
+
+
+@pytest.mark.parametrize("text", ["1e3", "089", "0o17", "-.5", "+1E-3", "12e03", "0X1F", "1_0e1"])
+def test_yaml_export_quotes_the_numbers_of_yaml_1_2(text: str) -> None:
+    expected = f"- key: '{text}'\n  value: '{text}'\n  lease: '1e3'\n"
+    assert exported(text.encode(), text.encode(), 0x1E3, "yaml").decode() == expected
+
+
+@pytest.mark.parametrize("text", ["1.2.3", "e3", "10s", "0x", "1e"])
+def test_yaml_export_does_not_quote_other_text(text: str) -> None:
+    assert exported(b"k", text.encode(), 0, "yaml").decode() == f"- key: k\n  value: {text}\n"
+
+
+TOML_OR_INI = [b"[db]\nport = 1\n", b"[[a.b]]\nc = 1\n", b"# a\nb = 1\n", b'title = "a: b"\n']
 FIRST = b'{"key": "a", "value": "v"}\n'
 BAD = [
     ("ndjson", b"{", "line 1: invalid JSON"),
@@ -191,7 +243,7 @@ BAD = [
     ("ndjson", b'{"key": "a", "value": "v", "lease": "xyz"}', "ID in hexadecimal"),
     ("ndjson", b'{"key": "a", "value": "v", "lease": 255}', "lease must be a quoted string"),
     ("ndjson", b'{"ttl": "5", "key": "a", "value": "v"}', "unknown field 'ttl'"),
-    ("ndjson", FIRST + b'{"key": ' + b"[" * 100_000, "line 2: too many fields"),
+    ("ndjson", FIRST + b'{"key": ' + b"[" * 300_000, "line 2: too many fields"),
     ("ndjson", b'{"a": ' + b"[" * 5000 + b"]" * 5000 + b"}", "nested too deeply"),
     ("ndjson", b'{"a": {"b": null}}', "'a/b' has no value"),
     ("ndjson", b'{"a": {"b": {}}}', "'a/b' is an empty mapping"),
@@ -207,21 +259,36 @@ BAD = [
     ("yaml", encode_error("UNAVAILABLE: gone", "yaml"), "is not complete"),
     ("yaml", b'- key: "\\UFFFFFFFF"', "invalid YAML"),
     ("yaml", b"A=1\nB=2\n", "expected a mapping, or a list of entries"),
-    ("yaml", b"a:\n  countries: [SE, NO]\n", "'a/countries' has an ambiguous value"),
-    ("ndjson", b'{"l": [NaN]}', "'l' has an ambiguous value"),
-    ("ndjson", b'{"l": [{"a": -Infinity}]}', "'l' has an ambiguous value"),
+    ("yaml", b"key: a\nvalue: {countries: [SE, NO]}", "'countries' has an ambiguous value"),
+    ("yaml", b"key: a\nvalue: {mode: 0o755}", "'mode' has an ambiguous value"),
+    ("ndjson", b'{"key": "a", "value": [NaN]}', "'value' has an ambiguous value"),
+    ("yaml", b"key: a\nvalue: {b: 1, b: 2}", "duplicate field 'b' in the value"),
+    ("ndjson", b'{"key": "a", "value": %b}' % (b"[" * 600 + b"]" * 600), "nested too deeply"),
+    ("yaml", b"tls: {}", "for Traefik, that is true"),
+    ("yaml", b"a: [{}]", "'a/0' is an empty mapping"),
+    ("yaml", b"a: [1, ~]", "'a/1' has no value"),
+    ("yaml", b"a: 1\n---\nprofile: dev\n", "line 3: a second YAML document"),
+    ("yaml", b"a:\n\tb: 1\n", "not with tabs"),
+    ("yaml", b"a:\n  b: 1\n\tc: 1\n", "tab"),
+    ("yaml", b"a: @file\n", "token. Text that begins with @"),
+    ("ndjson", b'// a\n{"a": 1}', "line 1: JSON can't have comments"),
+    ("ndjson", b'# a\n{"a": 1}', "line 1: JSON can't have comments"),
+    ("ndjson", b'{\n"a": 1 /* b */\n}', "line 2: invalid JSON in column 8: JSON can't have comm"),
+    *((kind, text, "To convert TOML, INI") for kind in FORMATS for text in TOML_OR_INI),
+    ("ndjson", json.dumps([KV]).encode(), "entry 1: this is a part of etcdctl's output"),
+    *((kind, json.dumps(KV).encode(), "a part of etcdctl's output") for kind in FORMATS),
     ("yaml", b"a:\n  <<: {b: 1}\n", "line 2: YAML merges"),
     ("yaml", b"partial: eu\n", "To store a key with this name"),
     ("yaml", b"a:\n  b: 1\na:\n  c: 1\n", "duplicate key 'a'"),
     ("yaml", b"[a]: 1\n", "isn't text"),
     ("yaml", b"a: " + b"[" * 200 + b"]" * 200, "nested too deeply"),
-    ("yaml", b"- key: a\n  value: [1]\n", "line 1: value must be a quoted string"),
+    ("yaml", b"- key: [a]\n  value: 1\n", "line 1: key must be a quoted string"),
     ("yaml", b"- key: a\n  value:\n", "value must not be null"),
     ("yaml", b"- key: *x\n  value: v\n", "aliases"),
     ("yaml", b"- key: a\n  value: v\n  key: b\n  value: w\n", "line 1: duplicate field 'key'"),
     ("yaml", b"- key: a\n  value: !!binary /w==\n", "line 2: YAML tags are not supported"),
     ("yaml", b"- {key: a", "invalid YAML"),
-    ("yaml", b"- {" + b"a: b, " * 101 + b"}", "too many fields"),
+    ("yaml", b"- {" + b"a: b, " * 300_001 + b"}", "too many fields"),
     ("yaml", b"- a\n", "an entry must be an object"),
     ("yaml", b"\xff\xfe\xff", "YAML"),
 ]

@@ -196,9 +196,7 @@ def test_directory_has_one_key_for_each_visible_file(client, done, tmp_path: Pat
         (tmp_path / name).write_text("x\n")
     (tmp_path / "link").symlink_to("a")
     done("import", str(tmp_path), "--prefix=/new", "--yes")
-    assert contents(client) == BEFORE | dict.fromkeys(
-        ("/new/a", "/new/db/host", "/new/link"), "x\n"
-    )
+    assert contents(client) == BEFORE | dict.fromkeys(("/new/a", "/new/db/host", "/new/link"), "x")
 
 
 @pytest.mark.parametrize("target", ["../outside", ".", "missing"])

@@ -76,13 +76,30 @@ def test_import_with_a_read_only_key_writes_nothing(shop: Run, root: Client, opt
     before = root.revision()
     writable = (f"/shop/dev/{number}" for number in range(OPS_MAX))
     result = shop("import", option, stdin=file_of(*writable, "/shop/same", "/shop/x"))
-    assert result.code == 1 and "user shop may not write /shop/x" in result.err
+    assert result.code == (0 if option == "--dry-run" else 1)
+    assert "user shop may not write /shop/x" in result.err
     assert ("+ /shop/x" in result.out) == (option == "--dry-run")
     assert root.revision() == before
 
 
 def test_import_ignores_an_unchanged_read_only_key(shop: Run) -> None:
     assert "1 key stored" in shop("import", "-y", stdin=file_of("/shop/same", "/shop/dev/a")).out
+
+
+def test_import_checks_the_documents_that_the_user_may_read(shop: Run, root: Client) -> None:
+    root.put("/shop/dev/hosts", '["a"]')
+    words = ("import", "--prefix=/", "-y")
+    refused = shop(*words, stdin=b'{"shop": {"dev": {"hosts": ["a"]}}}')
+    assert "JSON document at /shop/dev/hosts" in refused.err
+    assert shop(*words, stdin=b'{"shop": {"dev": {"ports": [1, 2]}}}').code == 0
+    refused = shop(*words, stdin=b'{"shop": {"dev": {"ports": [1]}}}')
+    assert "leave /shop/dev/ports/1 behind" in refused.err
+
+
+def test_denied_drift_check_is_not_taken_for_drift(shop: Run) -> None:
+    words = ("import", "--dry-run", "--exit-code")
+    assert shop(*words, stdin=file_of("/shop/new")).code == 1
+    assert shop(*words, stdin=file_of("/other/new")).code == 2
 
 
 def test_undelete_with_a_read_only_key_writes_nothing(shop: Run, root: Client) -> None:

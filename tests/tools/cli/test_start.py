@@ -36,6 +36,6 @@ def test_get_imports_no_other_commands_and_no_further_libraries(
         "admin", "client", "errors", "guides", "platform", "tools", "version",
     }  # fmt: skip
     assert parts_of("kvserver.tools.kvctl", modules) <= {
-        "advice", "authors", "backup", "connection", "keys", "machine_defaults", "main",
+        "advice", "authors", "backup", "connection", "drift", "keys", "machine_defaults", "main",
     }  # fmt: skip
     assert not parts_of("kvserver.admin", modules) & {"diagnosis", "key_files", "observation"}

@@ -181,6 +181,19 @@ def test_import_makes_a_folder_equal_to_the_file(as_editor, store: Store, prefix
     assert values(prefix) == kept | {b"app/db/port": b"5432", b"app/j": b"{,}"}
 
 
+@pytest.mark.also_on_etcd
+def test_import_keeps_documents_whole_and_lists_consistent(as_editor, store: Store, prefix) -> None:
+    store.put_all({prefix + b"www": b'{"a": 1}', prefix + b"l/0": b"a", prefix + b"l/1": b"b"})
+    folder = show(prefix)
+    split = import_with(as_editor, b'{"www": {"a": 2}}', prefix=folder)
+    assert f"JSON document at {folder}www" in plain(split.text)
+    shortened = import_with(as_editor, b'{"l": ["b"]}', prefix=folder)
+    assert f"leave {folder}l/1 behind" in plain(shortened.text)
+    data = b"l: [b]\n---\n- {key: www, value: {a: 2}}\n"
+    apply(as_editor, import_with(as_editor, data, "a.yaml", prefix=folder, pruned=folder))
+    assert values(prefix) == {b"www": b'{"a": 2}', b"l/0": b"b"}
+
+
 @pytest.mark.parametrize("params", [{"format": "xml"}, {"prefix": "\\"}, {"rev": "x"}])
 def test_invalid_export_parameters_are_rejected(as_viewer, params) -> None:
     assert as_viewer.get(reverse("export_keys", args=["one"]), params).status_code == 400

@@ -1,0 +1,114 @@
+"""Checks that the cluster's keys allow a file's mappings and lists to be split into keys.
+
+Either mistake would leave a program with a mixture of old and new settings:
+
+- The key of a mapping or list holds a JSON document, which the program would go on reading.
+- A list has become shorter, and the keys of its last items would stay."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypeVar
+
+from kvserver.admin.imports import ImportScope, key_text
+from kvserver.admin.values.key_files import KeyFileError, KeyValue
+from kvserver.admin.values.value_check import is_json
+from kvserver.client.key_ranges import KeyRange
+
+T = TypeVar("T")
+R = TypeVar("R")
+READS_PER_CALL = 64
+KEYS_SHOWN = 30
+ITEM_NUMBER = re.compile(rb"(0|[1-9][0-9]{0,8})(?:/|\Z)")
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterKeys:
+    """How a program reads the cluster. `get` returns keys by name, with None for a missing key, and
+    `names` returns the names in ranges. Both raise `denied` if the user lacks a permission."""
+
+    get: Callable[[Sequence[bytes]], Iterable[KeyValue | None]]
+    names: Callable[[Sequence[KeyRange]], Iterable[bytes]]
+    denied: type[Exception]
+
+
+def check_splits(
+    scope: ImportScope, cluster: ClusterKeys, prune_option: str, *, only_new: bool = False
+) -> None:
+    """Raise `KeyFileError` for either mistake. `prune_option` names the place where the user asks
+    for deletions. An import of `only_new` keys doesn't shorten lists."""
+    if documents := _documents(scope, cluster):
+        raise KeyFileError(
+            f"the import would split a mapping or list into separate keys, but the cluster has a "
+            f"JSON document at {_listed(documents)}. Nothing was changed. To keep a document, "
+            'write the file as a list of entries, such as [{"key": "NAME", "value": {"a": 1}}], or '
+            "put the document's JSON in quotes. To replace a document with separate keys, delete "
+            "its key first"
+        )
+    if not only_new and (surplus := _surplus_items(scope, cluster)):
+        raise KeyFileError(
+            f"a list is shorter in the file than in the cluster, so the import would leave "
+            f"{_listed(surplus)} behind. Nothing was changed. Delete these keys first, or use "
+            f"{prune_option} to delete all keys that aren't in the file"
+        )
+
+
+def _documents(scope: ImportScope, cluster: ClusterKeys) -> list[bytes]:
+    # The keys below `a/` are also below `a`. If the import writes the key too, both are wanted.
+    names = {name for key in scope.splits for name in (key, key.removesuffix(b"/"))}
+    unwritten = sorted(name for name in names if name and not scope.has(name))
+    found = _permitted(cluster.get, unwritten, cluster.denied)
+    return [kv.key for kv in found if kv and is_json(kv.value or b"")]
+
+
+def _surplus_items(scope: ImportScope, cluster: ClusterKeys) -> list[bytes]:
+    lists = {
+        key.removesuffix(b"/") + b"/": length
+        for key, length in scope.splits.items()
+        if length is not None
+    }
+    ranges = [
+        KeyRange(folder + b"0", folder + b":")  # the character after 9
+        for folder in lists
+        if not (scope.pruned and folder.startswith(scope.pruned))
+    ]
+    surplus = {
+        key
+        for key in _permitted(cluster.names, ranges, cluster.denied)
+        if not scope.has(key) and not scope.is_excluded(key) and _is_beyond_a_list(key, lists)
+    }
+    # A key with a lease belongs to a running program. etcd omits leases from a list of names.
+    found = _permitted(cluster.get, sorted(surplus), cluster.denied)
+    return [kv.key for kv in found if kv and not kv.lease]
+
+
+def _is_beyond_a_list(key: bytes, lengths: dict[bytes, int]) -> bool:
+    for slash in re.finditer(b"/", key):
+        length = lengths.get(key[: slash.end()])
+        number = ITEM_NUMBER.match(key, slash.end())
+        if length is not None and number and int(number[1]) >= length:
+            return True
+    return False
+
+
+def _permitted(
+    read: Callable[[Sequence[T]], Iterable[R]], items: Sequence[T], denied: type[Exception]
+) -> Iterator[R]:
+    """Read the items that the user may read. A user with permission for `app/` can't read `app`,
+    nor the parents of that folder."""
+    for start in range(0, len(items), READS_PER_CALL):
+        group = items[start : start + READS_PER_CALL]
+        try:
+            yield from list(read(group))
+        except denied:
+            for item in group:
+                with suppress(denied):
+                    yield from read([item])
+
+
+def _listed(keys: Sequence[bytes]) -> str:
+    more = f" and {len(keys) - KEYS_SHOWN} more keys" if len(keys) > KEYS_SHOWN else ""
+    return ", ".join(map(key_text, keys[:KEYS_SHOWN])) + more

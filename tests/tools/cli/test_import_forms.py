@@ -1,0 +1,253 @@
+"""`kvctl import` stores a file as its program reads it: mappings, documents and directories."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from kvserver.client import Client
+from kvserver.limits import REQUEST_BYTES_MAX
+from tests.tools.cli.calling import Result
+
+
+@pytest.fixture
+def client(server) -> Iterator[Client]:
+    with server.client() as client:
+        client.delete("/", prefix=True)
+        yield client
+
+
+@pytest.fixture
+def imported(kvctl) -> Callable[..., Result]:
+    """A function that imports a document under /app/."""
+
+    def run(document: object, *options: str) -> Result:
+        words = ("import", "--prefix=/app/", "--yes", *options)
+        return kvctl(*words, stdin=json.dumps(document).encode())
+
+    return run
+
+
+def contents(client: Client) -> dict[str, str]:
+    return {kv.key.decode(): kv.value.decode() for kv in client.iterate(b"/")}
+
+
+def test_list_becomes_numbered_keys(client, imported) -> None:
+    imported({"servers": [{"url": "a"}, {"url": "b"}], "ports": [[80]], "none": []})
+    assert contents(client) == {
+        "/app/servers/0/url": "a",
+        "/app/servers/1/url": "b",
+        "/app/ports/0/0": "80",
+    }
+
+
+@pytest.mark.parametrize(
+    ("longer", "shorter", "surplus"),
+    [
+        (["a", "b"], ["a"], "/app/list/1"),
+        ([{"url": "a"}, {"url": "b"}], [{"url": "b"}], "/app/list/1/url"),
+        (["a"], [], "/app/list/0"),
+        (list(range(11)), list(range(10)), "/app/list/10"),
+        ([["a", "b"]], [["a"]], "/app/list/0/1"),
+    ],
+)
+def test_shortened_list_needs_prune(client, imported, longer, shorter, surplus) -> None:
+    imported({"list": longer, "other": 1})
+    before = contents(client)
+    document = {"list": shorter, "other": 2}
+    refused = imported(document)
+    assert refused.code == 3 and f"leave {surplus} behind" in refused.err
+    assert contents(client) == before
+    assert imported(document, "--prune=/app/").code == 0
+    assert contents(client).keys() == before.keys() - {surplus}
+
+
+def test_shortened_list_outside_the_pruned_prefix_is_refused(client, kvctl) -> None:
+    client.put("/b/list/1", "old")
+    data = b'{"/a/key": 1, "/b/list": ["new"]}'
+    assert "leave /b/list/1 behind" in kvctl("import", "--prune=/a/", "-y", stdin=data).err
+
+
+def test_list_may_grow_next_to_keys_that_are_not_its_items(client, imported) -> None:
+    for name in ("list/0", "list/5th", "list/007", "list/name", "list2/9", "list/8/kept"):
+        client.put(f"/app/{name}", "old")
+    client.put("/app/list/9", "registered", lease=client.grant_lease(600).ID)
+    assert imported({"list": ["a", "b"]}, "--exclude=/app/list/8").code == 0
+    assert imported({"list": ["c"]}, "--only-new").code == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--prune=/app/",), ("--dry-run", "--exit-code")])
+@pytest.mark.parametrize(
+    ("key", "stored", "document"),
+    [
+        ("/app/www", '{"host": "a"}', {"www": {"host": "b"}}),
+        ("/app/www", '{"host": "a"}', {"www/": {"host": "b"}}),
+        ("/app/db/hosts", '["a"]', {"db": {"hosts": ["a"]}}),
+        ("/app/hosts", "[]", {"hosts": []}),
+        ("/app", '{"ttl": 30}', {"ttl": 60}),
+    ],
+)
+def test_json_document_is_not_split(client, imported, key, stored, document, options) -> None:
+    client.put(key, stored)
+    refused = imported(document, *options)
+    assert refused.code == 3 and f"JSON document at {key}. " in refused.err
+    assert contents(client) == {key: stored}
+
+
+def test_both_remedies_for_a_json_document_work(client, imported) -> None:
+    client.put("/app/www", '{"host": "a"}')
+    imported([{"key": "www", "value": {"host": "b"}}])
+    assert contents(client) == {"/app/www": '{"host": "b"}'}
+    client.delete("/app/www")
+    imported({"www": {"host": "c"}})
+    assert contents(client) == {"/app/www/host": "c"}
+
+
+@pytest.mark.parametrize(
+    ("stored", "document"),
+    [
+        ('{"host": "a"}', [{"key": "www/eu", "value": {"host": "b"}}]),
+        ('{"host": "a"}', {"www/eu": "b"}),
+        ('{"host": "a"}', {"www": '{"host": "a"}', "www/": {"eu": "b"}}),
+        ("[not JSON]", {"www": {"eu": "b"}}),
+        ("true", {"www": {"eu": "b"}}),
+    ],
+)
+def test_key_may_be_below_another_one(client, imported, stored, document) -> None:
+    client.put("/app/www", stored)
+    assert imported(document).code == 0
+    assert contents(client).keys() == {"/app/www", "/app/www/eu"}
+
+
+def test_only_a_text_file_of_one_line_loses_its_line_end(client, done, tmp_path: Path) -> None:
+    stripped = {b"a\n": b"a", b"a \r\n": b"a ", b"\n": b""}
+    unchanged = (b"a", b"", b"a\nb\n", b"a\n\n", b"\xff\n", b"\x00\n")
+    expected = list((stripped | {content: content for content in unchanged}).items())
+    for number, (content, _) in enumerate(expected):
+        (tmp_path / str(number)).write_bytes(content)
+    done("import", str(tmp_path), "--prefix=/app/", "--yes")
+    assert [kv.value for kv in client.iterate("/")] == [value for _, value in expected]
+
+
+def test_removing_only_a_line_end_needs_a_decision(client, kvctl, done, tmp_path: Path) -> None:
+    client.put("/app/password", "secret\n")
+    (tmp_path / "password").write_text("secret\n")
+    words = ("import", str(tmp_path), "--prefix=/app/", "--yes")
+    assert "only remove the final newline from /app/password" in kvctl(*words).err
+    assert done(*words, "--final-newline=keep") == "0 new, 0 changed\n"
+    done(*words, "--final-newline=strip")
+    assert contents(client) == {"/app/password": "secret"}
+    assert done(*words) == "0 new, 0 changed\n"
+
+
+@pytest.mark.parametrize(("hidden", "is_refused"), [("", True), (".git", True), (".keep", False)])
+def test_empty_directory_is_refused(client, kvctl, tmp_path: Path, hidden, is_refused) -> None:
+    (tmp_path / "a").write_text("1")
+    (tmp_path / "shared").mkdir()
+    if hidden:
+        (tmp_path / "shared" / hidden).touch()
+    words = ("import", str(tmp_path), "--prefix=/app/", "--yes")
+    assert ("shared is empty" in kvctl(*words).err) == is_refused
+    assert bool(contents(client)) != is_refused
+    assert kvctl(*words, "--exclude=/app/shared").code == 0
+
+
+def test_oversized_file_is_refused_without_reading_it(client, kvctl, tmp_path: Path) -> None:
+    with open(tmp_path / "disk.img", "wb") as file:
+        file.truncate(2**40)  # sparse
+    words = ("import", str(tmp_path), "--prefix=/app/", "--dry-run", "--diff")
+    refused = kvctl(*words)
+    assert "disk.img (1,099,511,627,776 bytes)" in refused.err and not refused.out
+    (tmp_path / "disk.img").write_bytes(bytes(REQUEST_BYTES_MAX - 1000))
+    assert kvctl(*words).code == 0
+
+
+def test_oversized_value_is_refused_before_the_preview(client, imported) -> None:
+    refused = imported({"a": "line\n" * 400_000}, "--dry-run", "--diff")
+    assert "/app/a (2,000,000 bytes)" in refused.err and not refused.out
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> Callable[..., list[str]]:
+    """A function that saves YAML texts as 0.yaml, 1.yaml and so on, and returns their paths."""
+
+    def save(*texts: str) -> list[str]:
+        for number, text in enumerate(texts):
+            (tmp_path / f"{number}.yaml").write_text(text)
+        return [str(tmp_path / f"{number}.yaml") for number in range(len(texts))]
+
+    return save
+
+
+def test_several_files_share_a_prefix(client, done, files) -> None:
+    client.put("/app/old", "1")
+    client.put("/app/a", "1")
+    paths = files("a: 1\nboth: [x]", "b: 2\nboth: [x]", "- {key: c, value: [3]}", "none: []")
+    output = done("import", *paths, "--prefix=/app/", "--prune=/app/", "--yes")
+    assert "3 new, 0 changed, 1 deleted" in output
+    assert contents(client) == {"/app/a": "1", "/app/b": "2", "/app/both/0": "x", "/app/c": "[3]"}
+
+
+@pytest.mark.parametrize(
+    ("second", "message"),
+    [
+        ("a: 2", "the key /app/a has a different value in "),
+        ("list: [x, y]", "the list /app/list is given twice"),
+        ("", "the file has no keys"),
+        ("{}", "the file has no keys"),
+    ],
+)
+def test_contradicting_or_empty_second_file_is_refused(client, kvctl, files, second, message):
+    refused = kvctl("import", *files("a: 1\nlist: [x]", second), "--prefix=/app/", "--yes")
+    assert f"1.yaml: {message}" in refused.err and not contents(client)
+
+
+def test_excluded_keys_are_not_deleted_written_or_drift(client, imported) -> None:
+    kept = dict.fromkeys(("/app/password", "/app/team/a", "/app/team/b", "/app/team/c"), "1")
+    for key in (*kept, "/app/a", "/app/team2/a"):
+        client.put(key, "1")
+    document = {"a": 1, "password": "placeholder"}
+    options = ("--prune=/app/", "--exclude=/app/team", "--exclude=/app/password")
+    assert "0 changed, 1 deleted, 1 excluded" in imported(document, *options).out
+    assert contents(client) == kept | {"/app/a": "1"}
+    assert imported(document, *options, "--dry-run", "--exit-code").code == 0
+    assert "delete 1 of 1 keys" in imported({"b": 1}, *options).err
+
+
+@pytest.mark.parametrize("excluded", ["team/", "/app", "/", "", "/app//"])
+def test_exclusion_that_cannot_be_meant_is_refused(client, imported, excluded: str) -> None:
+    assert imported({"a": 1}, "--prune=/app/", f"--exclude={excluded}").code == 128
+
+
+def test_export_goes_to_another_prefix(client, kvctl, done) -> None:
+    for key in ("/stage/a", "/stage/b/c", "/stage-eu/a", "/prod/a", "/prod/old"):
+        client.put(key, key)
+    words = ("import", "--strip-prefix=/stage", "--prefix=/prod", "--prune=/prod", "--yes")
+    refused = kvctl(*words, stdin=done("export", "/stage").encode())
+    assert "/stage-eu/a doesn't begin with /stage/" in refused.err
+    done(*words, stdin=done("export", "/stage/").encode())
+    promoted = {key: value for key, value in contents(client).items() if key.startswith("/prod")}
+    assert promoted == {"/prod/a": "/stage/a", "/prod/b/c": "/stage/b/c"}
+
+
+def test_mapping_is_checked_at_its_keys_without_the_stripped_prefix(client, imported) -> None:
+    client.put("/app/hosts", "[]")
+    refused = imported({"env": {"prod": {"hosts": ["a"]}}}, "--strip-prefix=env/prod")
+    assert "JSON document at /app/hosts" in refused.err
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ([], 1),
+        (["missing.yaml"], 2),
+        (["--no-such-option"], 2),
+        (["--expect-deletions=x"], 2),
+        (["--format=yaml", "--strip-prefix=other"], 3),
+    ],
+)
+def test_only_drift_has_the_status_1(client, imported, words: list[str], status: int) -> None:
+    assert imported({"a": 1}, "--dry-run", "--exit-code", *words).code == status
