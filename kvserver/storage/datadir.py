@@ -8,6 +8,7 @@
         keydeck.directories     the IDs of the members' data directories (directory_file.py)
         keydeck.last-use        when each user last made a request (last_use_file.py)
         keydeck.wal-end         how far the WAL was synced (wal/end_file.py)
+        restored                asks the server to raise the revision (bbolt/restore.py)
         snap/  db               the LMDB database (backend/)
                *.snap *.snap.db raft snapshots, and databases received from the leader (snap/)
         wal/   *.wal            the raft log (wal/), unless --wal-dir names another directory
