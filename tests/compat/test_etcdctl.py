@@ -66,7 +66,7 @@ def test_del_prints_the_same_as_with_etcd(twins: Twins) -> None:
         "del del/0",
         "del del/0",
         "del del/1 --prev-kv",
-        "del del/2 del/4 --prev-kv -w json",
+        "del del/2 del/4 --range --prev-kv -w json",
         "del del/ --prefix --prev-kv",
         "del del/ --prefix -w fields",
         "get del/ --prefix",

@@ -208,6 +208,13 @@ def test_directory_with_another_kind_of_link_is_refused(client, kvctl, tmp_path,
     assert "link is a link" in result.err and contents(client) == BEFORE
 
 
+def test_del_of_two_keys_needs_the_range_option(client, kvctl, done) -> None:
+    for words, stdin in (("del /app/a /app/z", b""), ("txn", b"\ndel /app/a /app/z\n\n\n")):
+        refused = kvctl(*words.split(), stdin=stdin)
+        assert refused.code and "add --range" in refused.err and contents(client) == BEFORE
+    assert done("del", "/app/a", "/app/z", "--range") == "2\n"
+
+
 def test_interrupted_export_to_a_pipe_cannot_be_imported(kvctl, monkeypatch) -> None:
     def interrupted(*arguments: object) -> Iterator[kv_pb2.KeyValue]:
         yield kv_pb2.KeyValue(key=b"a")
