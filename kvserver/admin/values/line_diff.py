@@ -51,7 +51,7 @@ def _range_text(lines: range) -> str:
 def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
     """Yield the differences between two lists of lines, grouped into hunks as by `diff -u`."""
     groups: list[list[Edit]] = []
-    for edit in changes(old, new):
+    for edit in _line_changes(old, new):
         if not groups or edit.old_from - groups[-1][-1].old_to > 2 * CONTEXT_LINES:
             groups.append([])
         groups[-1].append(edit)
@@ -70,6 +70,26 @@ def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
         lines += [(" ", line) for line in old[position : position + trail]]
         old_lines = range(first.old_from - lead, last.old_to + trail)
         yield Hunk(old_lines, range(first.new_from - lead, last.new_to + trail), lines)
+
+
+def _line_changes(old: Sequence[str], new: Sequence[str]) -> Iterator[Edit]:
+    """Like `changes`, but search only among the lines that both texts have, as GNU diff does. The
+    other lines can't match, and would use up `EDITS_MAX` in a long file with many changes."""
+    shared = set(old) & set(new)
+    old_indexes = [index for index, line in enumerate(old) if line in shared]
+    new_indexes = [index for index, line in enumerate(new) if line in shared]
+    work.spend(work.MATCH * (len(old) + len(new) - len(old_indexes) - len(new_indexes)))
+    edits = changes([old[index] for index in old_indexes], [new[index] for index in new_indexes])
+    for edit in reversed(edits):
+        del old_indexes[edit.old_from : edit.old_to]
+        del new_indexes[edit.new_from : edit.new_to]
+    old_from = 0
+    new_from = 0
+    for old_to, new_to in zip([*old_indexes, len(old)], [*new_indexes, len(new)], strict=True):
+        if old_from < old_to or new_from < new_to:
+            yield Edit(old_from, old_to, new_from, new_to)
+        old_from = old_to + 1
+        new_from = new_to + 1
 
 
 def changes(old: Sequence[str], new: Sequence[str]) -> list[Edit]:

@@ -44,3 +44,10 @@ def test_diff_returns_one_large_change_when_it_exceeds_its_comparison_limit(
     assert changes(old, new) == [Edit(1, 2, 1, 2), Edit(7, 8, 7, 8)]
     monkeypatch.setattr(line_diff, limit, 3)
     assert changes(old, new) == [Edit(1, 8, 1, 8)]
+
+
+def test_diff_of_many_replaced_lines_marks_only_those_lines() -> None:
+    old = [str(number) for number in range(6 * line_diff.EDITS_MAX)]
+    new = [f"new {line}" if number % 6 == 0 else line for number, line in enumerate(old)]
+    removed = [line for hunk in hunks(old, new) for sign, line in hunk.lines if sign == "-"]
+    assert removed == old[::6]
