@@ -32,7 +32,13 @@ class ImportForm(UploadForm):
     file = forms.FileField(
         widget=forms.FileInput({"accept": ".ndjson,.jsonl,.json,.yaml,.yml"}),
         help_text="A file from Export, the output of etcdctl get -w json, or a JSON or YAML "
-        'mapping such as {"db": {"port": 5432}}.',
+        'mapping such as {"db": {"port": 5432}}, which is split into keys. To store a JSON '
+        'document in one key, write [{"key": "db", "value": {"port": 5432}}].',
+    )
+    stripped = KeyField(
+        label="Remove this prefix from the file's keys (optional)",
+        required=False,
+        help_text="Lets you import an export of one folder into another folder.",
     )
     prefix = KeyField(  # type: ignore[assignment]
         label="Put the keys under (optional)",
@@ -43,6 +49,11 @@ class ImportForm(UploadForm):
         label="Delete the other keys under (optional)",
         required=False,
         help_text="Makes this folder equal to the file. Keys with a lease stay.",
+    )
+    excluded = KeyField(
+        label="Leave this key or folder as it is (optional)",
+        required=False,
+        help_text="Its full name, such as /app/secrets/. Nothing is written or deleted there.",
     )
     deletion_count = forms.IntegerField(
         label="Number of keys to delete (optional)",
@@ -58,6 +69,15 @@ class ImportForm(UploadForm):
         if ImportScope(self.cleaned_data.get("prefix", b""), pruned).has_different_prefixes:
             raise forms.ValidationError("Enter the folder that the keys are put under.")
         return pruned
+
+    def clean_excluded(self) -> list[bytes]:
+        """Return the prefixes. Raises `ValidationError` for one outside the import's folder."""
+        given = self.cleaned_data
+        excluded = [given["excluded"]] if given["excluded"] else []
+        scope = ImportScope(given.get("prefix", b""), given.get("pruned", b""), excluded=excluded)
+        if scope.stray_exclusion:
+            raise forms.ValidationError("Enter a full name inside the folder of the import.")
+        return excluded
 
     def clean_file(self) -> Any:
         """Return the file. Raises `ValidationError` if it is larger than `FILE_BYTES_MAX`."""

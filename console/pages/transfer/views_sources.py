@@ -101,7 +101,13 @@ def import_keys_piece(request: ConsoleRequest) -> HttpResponse:
 
 
 def _preview_import(
-    request: ConsoleRequest, file: Any, prefix: bytes, pruned: bytes, deletion_count: int | None
+    request: ConsoleRequest,
+    file: Any,
+    stripped: bytes,
+    prefix: bytes,
+    pruned: bytes,
+    excluded: list[bytes],
+    deletion_count: int | None,
 ) -> HttpResponse:
     folder = show(as_folder(prefix))
     arguments = {
@@ -109,6 +115,8 @@ def _preview_import(
         "prefix": folder,
         "pruned": show(pruned),
         "deletion_count": deletion_count,
+        "stripped": show(stripped),
+        "excluded": list(map(show, excluded)),
     }
     title = f"Import {show(file.name[:200].encode())}"
     facts = PlanFacts(Job.Kind.IMPORT, title, "from_upload", arguments, folder)

@@ -194,6 +194,18 @@ def test_import_keeps_documents_whole_and_lists_consistent(as_editor, store: Sto
     assert values(prefix) == {b"www": b'{"a": 2}', b"l/0": b"b"}
 
 
+def test_export_goes_to_another_folder_except_its_secret(as_editor, store: Store, prefix) -> None:
+    staging = {b"stage/a": b"1", b"stage/secret": b"test"}
+    before = staging | {b"prod/a": b"0", b"prod/old": b"0", b"prod/secret": b"real"}
+    store.put_all({prefix + name: value for name, value in before.items()})
+    data = export(as_editor, prefix + b"stage/", "ndjson")
+    prod = show(prefix + b"prod/")
+    fields = {"stripped": show(prefix + b"stage/"), "prefix": prod, "pruned": prod}
+    assert errors(import_with(as_editor, data, excluded="secret", **fields)) == {"excluded"}
+    apply(as_editor, import_with(as_editor, data, excluded=f"{prod}secret", **fields))
+    assert values(prefix) == staging | {b"prod/a": b"1", b"prod/secret": b"real"}
+
+
 @pytest.mark.parametrize("params", [{"format": "xml"}, {"prefix": "\\"}, {"rev": "x"}])
 def test_invalid_export_parameters_are_rejected(as_viewer, params) -> None:
     assert as_viewer.get(reverse("export_keys", args=["one"]), params).status_code == 400
