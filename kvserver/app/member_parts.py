@@ -129,10 +129,10 @@ class MemberParts:
         """Sends past events to the watchers that are behind."""
 
         # Consensus
-        revision_raise = RevisionRaise(
+        self.revision_raise = RevisionRaise(
             runtime, node, state, storage.retention, is_restored=is_restored
         )
-        self.messages = RaftMessageQueue(runtime, node, inbox, network, revision_raise)
+        self.messages = RaftMessageQueue(runtime, node, inbox, network, self.revision_raise)
         self.timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
         pauses = PauseDetector(
             runtime.clock.monotonic(), runtime.config.heartbeat_seconds, runtime.election_seconds
@@ -182,7 +182,7 @@ class MemberParts:
             storage=storage,
             inbox=inbox,
             messages=self.messages,
-            revision_raise=revision_raise,
+            revision_raise=self.revision_raise,
             proposals=self.proposals,
             reads=self.reads,
             apply_loop=self.apply_loop,

@@ -13,6 +13,7 @@
     shapes     grows and shrinks the cluster, and forces a new one
     old_reads  makes leaders confirm reads as etcd 3.6 does
     backup     the backup from which some runs are restored
+    restored_start      a restored cluster raises its revision, next to members that can't
     users, hashing      clients that log in while permissions change; a cheap password hasher
     faults     the faults and settings of a seed, and the nemesis that injects them
     damage     damages files, which the members must repair themselves

@@ -369,7 +369,8 @@ class Invariants:
         revision = events[0].main
         known = self.events.get(revision)
         if known is None:
-            if revision != self.revision + 1:
+            is_first_raise = not events[0].kv and all(old[0].kv for old in self.events.values())
+            if revision != self.revision + 1 and not is_first_raise:
                 raise Violation(f"{process.name}: revision {revision} after {self.revision}")
             self.events[revision], self.revision = events, revision
         elif known != events:
