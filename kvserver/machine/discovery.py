@@ -59,6 +59,12 @@ def served_settings(authorities: Authorities, addresses: Iterable[str]) -> dict[
     return served
 
 
+def serving_members(authorities: Authorities, addresses: Iterable[str]) -> dict[str, int]:
+    """Return the cluster ID of each member that responds to clients, by its address."""
+    responses = _read_settings_key(authorities, addresses)
+    return {address: response.header.cluster_id for address, response in responses.items()}
+
+
 def running_members(authorities: Authorities, addresses: Iterable[str]) -> dict[str, int]:
     """Return the cluster ID of each member that responds, by its address.
 
@@ -69,14 +75,9 @@ def running_members(authorities: Authorities, addresses: Iterable[str]) -> dict[
         return {}
     with ThreadPoolExecutor(len(addresses)) as threads:
         peer_ids = threads.map(partial(_cluster_id_at_peer_port, authorities), addresses)
-        responses = _read_settings_key(authorities, addresses)
-    running = {}
-    for address, peer_id in zip(addresses, peer_ids, strict=True):
-        if address in responses:
-            running[address] = responses[address].header.cluster_id
-        elif peer_id:
-            running[address] = peer_id
-    return running
+        serving = serving_members(authorities, addresses)
+    running = dict(zip(addresses, peer_ids, strict=True)) | serving
+    return {address: cluster_id for address, cluster_id in running.items() if cluster_id}
 
 
 def _read_settings_key(

@@ -1,12 +1,14 @@
 """`keydeck refresh`, which a timer runs every minute on each member's machine.
 
+- It repeats the boot check while the member is waiting for its first quorum (`boot.py`).
 - It renews the machine's certificates.
 - After an upgrade, it installs the new release's systemd units and server settings.
 - It stores the user's edits of shared settings in the cluster, and fetches newer settings.
 - It points kvctl, the console and the backup at the current members.
 - It stops the console and the backup after `keydeck join --replace` has moved them elsewhere.
 
-It follows only the machine's own cluster. It never stops a member, and never starts a service.
+It follows only the machine's own cluster. It never stops a member that has served clients, and
+never starts a service.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from dataclasses import replace
 
 from kvserver.client import CallFailed
 from kvserver.machine import backups, services
+from kvserver.machine.boot import stop_replaced_member
 from kvserver.machine.certificates import renew_certificates
 from kvserver.machine.cluster import Cluster
 from kvserver.machine.discovery import find_settings
@@ -25,6 +28,7 @@ from kvserver.machine.steps import NotYet
 def refresh(machine: Machine) -> None:
     """Bring the machine up to date, and print what has changed. The cluster may be down. Raises
     `InvalidSetting` if the user's edit of a settings file can't be shared."""
+    stop_replaced_member(machine)
     _renew_certificates(machine)
     machine.set_variables("server", {"ETCD_INITIAL_CLUSTER": ""})  # left by an interrupted join
     _follow_upgrade(machine)

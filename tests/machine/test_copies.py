@@ -64,10 +64,6 @@ def test_restore_in_a_partition_leaves_the_majority_alone(systems) -> None:
     assert "doesn't start" in m2.keydeck("refresh --boot")
     assert MEMBER in m2.cancelled and m2.fingerprint() == before
     m2.start(MEMBER)
-    wait_until(lambda: running_members(authorities, [m2.address]), 120, "the peer port")
-    m3.keydeck("refresh --boot")
-    assert not m3.cancelled
-
     start(m3.machine, MEMBER)
     old_id = m2.machine.state.settings.cluster_id
     with m3.client() as client:  # as `kvctl import` from the restored cluster would
