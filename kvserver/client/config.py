@@ -135,8 +135,8 @@ class ClientConfig:
     waits_for_ready: bool = False
     """If true, a call waits up to its timeout for a reachable member, instead of failing."""
     follows_any_cluster: bool = False
-    """If true, the client also uses a cluster with a lower revision than it has seen, such as an
-    empty one. This is for programs that check the cluster's ID and revision themselves."""
+    """If true, the client uses any cluster at its endpoints while its own is down, even an empty
+    one. This is for programs that check the cluster's ID and revision themselves."""
     connect_seconds: float = 2.0
     """Maximum time for an endpoint to answer the first call."""
     receive_bytes_max: int = MESSAGE_BYTES_MAX

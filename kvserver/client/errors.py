@@ -34,8 +34,8 @@ MOVED = "the member does not answer any more"
 another member."""
 OTHER_CLUSTER = "the endpoint belongs to another cluster"
 NOT_RESTORED = (
-    f"{OTHER_CLUSTER}, whose revision is too low for a restored one, and no member of this "
-    "client's cluster answers. If the cluster was replaced on purpose, create a new client"
+    f"{OTHER_CLUSTER}, which doesn't look like a restored copy of this client's cluster, and no "
+    "member of the client's cluster answers. If it was replaced on purpose, create a new client"
 )
 NOT_A_MEMBER = (
     "Received http2 header with status",
@@ -51,7 +51,7 @@ RESPONSE_DROPPED = "Received message larger"
 """Part of gRPC's error for a response above the client's size limit. The capital R distinguishes it
 from a server's error for a request that is too large."""
 RESPONSE_REFUSED = "keydeck: the transaction was executed"
-"""The beginning of Keydeck's error for a response that would be too large."""
+"""The beginning of the error with which members of 0.2.0 withhold a very large response."""
 SIGN_IN_FAILURES = ("user name is empty", "invalid user ID or password")
 """The errors for a missing or wrong user, which etcd reports as INVALID_ARGUMENT."""
 OLD_AUTH_REVISION = ("revision of auth store is old", "revision in header is old")

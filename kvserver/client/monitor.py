@@ -18,7 +18,7 @@ cluster ID, or if its probe returns a lower revision than the client had seen be
 only lags never does, because it catches up before it answers a linearizable read.
 
 A foreign member is used only after a restore: no voter of the client's cluster answers, and the
-member has a higher revision than the client has seen."""
+member looks like its successor (`KnownCluster.is_restored_at`)."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ from enum import IntEnum
 from typing import Any
 
 from kvserver.client.channels import Channels, CurrentChannel
+from kvserver.client.config import Endpoint
 from kvserver.client.errors import (
     CLIENT_REJECTED,
     NO_CONNECTION,
@@ -50,6 +51,8 @@ from kvserver.client.stubs import REQUIRE_LEADER, Stubs
 from kvserver.client.tls import explained
 from kvserver.client.waiting import IDLE_SECONDS, THREAD_NAME, Inbox, in_thread, log, monotonic, run
 from kvserver.errors import Code
+from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
+from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 
 IDENTIFY = rpc_pb2.TxnRequest()
@@ -69,6 +72,9 @@ also the pause between two such searches."""
 FRESH_SECONDS = 3.0
 """How long writes are sent without a new probe, after a member has shown that it has a quorum."""
 TICK_SECONDS = 0.1
+RESTORE_AGE_SECONDS_MAX = 3600
+"""How long before the client's creation the successor of its cluster may have been restored. This
+allows for unequal clocks, and for a restore that was prepared while the old cluster still ran."""
 
 
 class Health(IntEnum):
@@ -108,6 +114,9 @@ class KnownCluster:
     revision: int = 0
     """The highest revision in a response of that cluster. It stays 0 with `follows_any_cluster`, so
     that no revision is too low."""
+    endpoints: set[Endpoint] = field(default_factory=set)
+    """The endpoints at which that cluster has responded."""
+    created_at: float = field(default_factory=lambda: SystemClock().wall())
     token: str | None = field(default=None, repr=False)
     readable_key: bytes = b""
     """The key of the last successful Range, or a watched key. Probes read this key."""
@@ -119,9 +128,21 @@ class KnownCluster:
         unknown."""
         return bool(self.cluster_id and cluster_id) and cluster_id != self.cluster_id
 
-    def note_revision(self, cluster_id: int | None, revision: int) -> None:
+    def is_restored_at(self, endpoint: Endpoint, revision: int) -> bool:
+        """Whether a foreign member has replaced the client's cluster through a restore.
+
+        Snapshots don't record their cluster, so two signs must agree. The member has the address
+        of a former member, and its revision was recently derived from the clock, as a restore does.
+        No cluster reaches such a revision by writing."""
+        seconds = self.created_at - RESTORE_AGE_SECONDS_MAX - REVISION_EPOCH_SECONDS
+        is_raised = revision > max(self.revision, seconds * REVISIONS_PER_SECOND)
+        return is_raised and endpoint in self.endpoints
+
+    def note_response(self, endpoint: Endpoint, cluster_id: int | None, revision: int) -> None:
         if cluster_id == self.cluster_id and not self.follows_any_cluster:
             self.revision = max(self.revision, revision)
+            if cluster_id:
+                self.endpoints.add(endpoint)
 
     def probe(self) -> rpc_pb2.RangeRequest:
         """Return the request for a probe. It reads a key that the user is probably allowed to read,
@@ -327,6 +348,8 @@ class Monitor:
                 self._move(best.stubs)
                 moves += 1
             self._adopt_cluster(best)
+            for candidate in candidates:
+                self._known.note_response(candidate.stubs.endpoint, candidate.cluster_id, 0)
         if best.health is not Health.SERVING:
             return CheckResult(best.health, self._most_useful_error(candidates))
         self.confirm(moves)
@@ -346,7 +369,11 @@ class Monitor:
         if _have_all_failed([candidate for candidate in candidates if not candidate.is_foreign]):
             if self._known.follows_any_cluster:
                 return []
-            refused = [other for other in refused if other.revision <= self._known.revision]
+            refused = [
+                other
+                for other in refused
+                if not self._known.is_restored_at(other.stubs.endpoint, other.revision)
+            ]
         for candidate in refused:
             if candidate.cluster_id not in self._reported_ids:
                 self._reported_ids.add(candidate.cluster_id)
@@ -380,7 +407,7 @@ class Monitor:
             )
             known.token = None
         known.cluster_id = chosen.cluster_id or known.cluster_id
-        known.note_revision(chosen.cluster_id, chosen.revision)
+        known.note_response(chosen.stubs.endpoint, chosen.cluster_id, chosen.revision)
 
     def _wait_until_late(self, candidate: _Candidate) -> None:
         late_at = monotonic() + PROBE_LATE_SECONDS

@@ -477,7 +477,7 @@ class _SharedStream:
     def _handle_failure(self, failure: Exception) -> None:
         if isinstance(failure, CallFailed) and failure.message == NOT_RESTORED:
             # The client's cluster may never return, so don't wait for it silently.
-            text = f"the revision went back: {NOT_RESTORED}"
+            text = f"the revision went back, or {NOT_RESTORED}"
             failure = Rewound(Code.OUT_OF_RANGE, text, failure.endpoint, was_sent=False)
         if isinstance(failure, _TokenExpired):
             self._transport.forget_token()

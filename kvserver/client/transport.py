@@ -482,11 +482,11 @@ class Transport:
         if self._known.is_foreign(header.cluster_id):
             raise CallFailed(Code.UNAVAILABLE, OTHER_CLUSTER, str(endpoint), was_sent=True)
 
-    def _learn_from(self, request: Any, header: rpc_pb2.ResponseHeader) -> None:
+    def _learn_from(self, endpoint: Endpoint, request: Any, header: rpc_pb2.ResponseHeader) -> None:
         self.monitor.raft_term = header.raft_term
         if not self._known.cluster_id:
             self._known.cluster_id = header.cluster_id
-        self._known.note_revision(header.cluster_id, header.revision)
+        self._known.note_response(endpoint, header.cluster_id, header.revision)
         if isinstance(request, rpc_pb2.RangeRequest):
             self._known.readable_key = request.key
 
@@ -617,7 +617,7 @@ class Transport:
             self.monitor.end(pending)
             self._channels.release(stubs, failure)
         if is_monitored and hasattr(response, "header"):
-            self._learn_from(request, response.header)
+            self._learn_from(stubs.endpoint, request, response.header)
         return response
 
     async def _invoke(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from kvserver.client import AsyncClient, Client, ClientConfig, Endpoint, Outcome
 from kvserver.client.errors import NO_LEADER, NOT_FOR_LEARNER
 from kvserver.client.waiting import in_thread
 from kvserver.proto import rpc_pb2
+from kvserver.storage.bbolt.bump import ClockBump
 from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 60.0
@@ -29,6 +31,10 @@ CALLS = [
     pytest.param(lambda etcd: etcd.put("k", "v"), id="write"),
     pytest.param(lambda etcd: etcd.renew_lease(7), id="renewal"),
 ]
+
+
+def restored_revision(seconds_ago: float = 0) -> int:
+    return ClockBump(time.time() - seconds_ago).revision_after(1)
 
 
 class Member(grpc.GenericRpcHandler):
@@ -206,27 +212,41 @@ def test_client_follows_a_restore_with_a_warning(members, connect, call, has_aut
     etcd = connect([member.address, CLOSED])
     etcd.get("k")
     member.header.cluster_id = 11
-    member.header.revision += 1
+    member.header.revision = restored_revision()
     assert call(etcd).header.cluster_id == 11
     assert caplog.text.count("continuing with the cluster b") == 1
 
 
 @pytest.mark.usefixtures("never_late")
 @pytest.mark.parametrize("call", CALLS)
-def test_client_does_not_move_to_an_empty_cluster(etcd: Client, members, call) -> None:
-    own, empty = members
+@pytest.mark.parametrize("kind", ["empty", "busier", "restored"])
+def test_client_does_not_move_to_an_unrelated_cluster(etcd: Client, members, call, kind) -> None:
+    own, other = members
     own.header.revision = 5
-    empty.header.cluster_id = 11
-    empty.header.revision = 1
+    other.header.cluster_id = 11
+    other.header.revision = {"empty": 1, "busier": 5000, "restored": restored_revision()}[kind]
     etcd.get("k")
     own.errors = dict.fromkeys(
         ["probe", "Range", "Txn", "LeaseKeepAlive"], (UNAVAILABLE, "connection refused")
     )
-    with pytest.raises(Unavailable, match="too low for a restored one"):
-        call(etcd.with_options(timeout_seconds=2))
-    assert not empty.received["Put"]
+    with pytest.raises(Unavailable, match="doesn't look like a restored copy"):
+        call(etcd.with_options(timeout_seconds=1))
+    assert not other.received["Put"]
     own.errors = {}
     assert call(etcd).header.cluster_id == 10
+
+
+@pytest.mark.usefixtures("never_late")
+@pytest.mark.parametrize("kind", ["busier", "restored yesterday"])
+def test_client_refuses_an_older_cluster_that_has_taken_its_address(members, connect, kind) -> None:
+    member = members[0]
+    etcd = connect([member.address])
+    etcd.get("k")
+    member.header.cluster_id = 11
+    member.header.revision = 5000 if kind == "busier" else restored_revision(86_400)
+    with pytest.raises(Unavailable, match="doesn't look like a restored copy"):
+        etcd.with_options(timeout_seconds=1).put("k", "v")
+    assert not member.received["Put"]
 
 
 @pytest.mark.usefixtures("never_late", "no_search")
@@ -242,9 +262,9 @@ def test_client_refuses_its_cluster_at_a_lower_revision(members, has_auth) -> No
         member.header.revision = 2
         with pytest.raises(OutcomeUnknown, match="another cluster"):
             etcd.put("k", "2")  # sent without a probe, because the last write was recent
-        with pytest.raises(Unavailable, match="too low"):
+        with pytest.raises(Unavailable, match="create a new client"):
             etcd.put("k", "3")
-        with pytest.raises(Unavailable, match="too low"):
+        with pytest.raises(Unavailable, match="create a new client"):
             etcd.get("k")
         assert member.received["Put"] == 2
         member.header.revision = 5
