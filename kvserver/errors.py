@@ -124,12 +124,12 @@ class TxnTooCostly(RequestError):
 
 
 class ResponseTooLarge(RequestError):
-    """A transaction was executed, but its response is too large. Clients don't retry after this
-    status code. etcd doesn't have this error."""
+    """A transaction's reads overlap too much, and it has changed nothing. etcd doesn't have this
+    error."""
 
-    code = Code.FAILED_PRECONDITION
+    code = Code.INVALID_ARGUMENT
     message = (
-        "keydeck: the transaction was executed, but its response repeats too much data; "
+        "keydeck: the transaction was refused, because its response repeats too much data; "
         "read each range only once"
     )
 

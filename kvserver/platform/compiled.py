@@ -71,7 +71,7 @@ MODULES = {
     "storage/mvcc": """
         compaction compare deletion_history event index index_builder key_history key_tree
         long_delete range_cursor range_query range_slices range_stream revision store txn
-        txn_cost txn_response validation
+        txn_cost txn_repeats txn_response validation
     """,
     "storage/wal": "encoder payload wal writer",
     "transport": """

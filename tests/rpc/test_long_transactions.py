@@ -13,11 +13,12 @@ import pytest
 
 from kvserver.client import CallFailed
 from kvserver.errors import ResponseTooLarge, TxnTooCostly
-from kvserver.limits import WORK_LIMITS, WorkLimits
+from kvserver.limits import REQUEST_BYTES_MAX, WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.txn import Choice, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
+from kvserver.storage.mvcc.txn_repeats import branches_that_may_repeat
 from kvserver.storage.mvcc.txn_response import txn_response
 from kvserver.transport import StreamingCall
 from tests.rpc.async_calls import put, until, watch
@@ -50,8 +51,77 @@ async def test_response_may_have_all_data_but_not_repeat_much_of_it(member: Memb
 
     with pytest.raises(grpc.RpcError, match=ResponseTooLarge.message) as failure:
         await member.kv.Txn(txn(*halves, *halves, Put(key=b"b")))
-    assert (await member.kv.Range(Range(key=b"b"))).count == 1
+    assert (await member.kv.Range(Range(key=b"b"))).count == 0
+    assert not CallFailed.from_rpc(failure.value, "", is_write=True).is_outcome_unknown
+
+
+LARGE = Put(key=b"large", value=bytes(200_000))
+GET = Range(key=b"large")
+PAID = Put(key=b"paid")
+REPEATING = {
+    "reads": txn(PAID, *[GET] * 4),
+    "only reads": txn(*[GET] * 4),
+    "nested reads": txn(PAID, GET, txn(GET, txn(GET, GET))),
+    "the other branch": rpc.TxnRequest(
+        compare=[Compare(key=b"large", version=9)], failure=txn(PAID, *[GET] * 4).success
+    ),
+    "its own put": txn(PAID, Put(key=b"new", value=LARGE.value), *[Range(key=b"new")] * 4),
+    "previous values": txn(PAID, *[GET] * 3, Delete(key=b"large", prev_kv=True)),
+    "an old revision": txn(PAID, *[Range(key=b"deleted", revision=3)] * 4),
+}
+FITTING = {
+    "up to the limit": txn(PAID, *[GET] * 3),
+    "the same reads in both branches": rpc.TxnRequest(
+        success=txn(PAID, *[GET] * 3).success, failure=txn(*[GET] * 3).success
+    ),
+    "keys and counts": txn(
+        PAID, *[Range(key=b"large", keys_only=True), Range(key=b"large", count_only=True)] * 9
+    ),
+    "a deleted key": txn(PAID, *[Range(key=b"deleted")] * 9),
+}
+
+
+@pytest.mark.parametrize("limits", [WorkLimits(repeated_response_bytes_max=500_000)])
+@pytest.mark.parametrize("name", REPEATING | FITTING)
+async def test_transaction_that_repeats_data_writes_only_if_it_is_answered(
+    member: Member, name: str
+) -> None:
+    await member.kv.Put(LARGE)
+    await member.kv.Put(Put(key=b"deleted", value=LARGE.value))
+    await member.kv.DeleteRange(Delete(key=b"deleted"))
+    if name in FITTING:
+        await member.kv.Txn(FITTING[name])
+    else:
+        with pytest.raises(grpc.RpcError, match=ResponseTooLarge.message):
+            await member.kv.Txn(REPEATING[name])
+    assert (await member.kv.Range(Range(key=b"paid"))).count == (name in FITTING)
+
+
+@pytest.mark.parametrize("limits", [WorkLimits(repeated_response_bytes_max=500_000)])
+async def test_response_that_has_grown_since_it_was_measured_is_never_a_refusal(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Skipping the measurement is like measuring just before another client stores the value."""
+    monkeypatch.setattr("kvserver.rpc.services.kv.branches_that_may_repeat", lambda *_: [])
+    await member.kv.Put(LARGE)
+    assert len((await member.kv.Txn(txn(PAID, *[GET] * 5))).responses) == 6
+    with pytest.raises(grpc.RpcError) as failure:
+        await member.kv.Txn(txn(PAID, *[GET] * 9))
     assert CallFailed.from_rpc(failure.value, "", is_write=True).is_outcome_unknown
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_measured"),
+    [
+        (txn(GET, Put(key=b"large", prev_kv=True), GET), False),
+        (txn(PAID, Range(key=b"k1"), Range(**ALL_KEYS, limit=1)), False),  # as a lock does
+        (txn(PAID, *[Range(key=key) for key in KEYS[:127]]), False),
+        (txn(PAID, *[GET] * 43), True),
+    ],
+)
+def test_only_a_transaction_that_could_exceed_the_limit_is_measured(request_, is_measured) -> None:
+    store = MemoryStore().store
+    assert bool(branches_that_may_repeat(store, request_, REQUEST_BYTES_MAX)) == is_measured
 
 
 async def test_reads_that_hold_too_much_together_start_again_at_their_revision(

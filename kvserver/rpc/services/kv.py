@@ -41,8 +41,9 @@ from kvserver.storage.mvcc.range_cursor import open_range, read_range
 from kvserver.storage.mvcc.range_slices import REVISION_BYTES
 from kvserver.storage.mvcc.range_stream import RangeStream, SortedKeys
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.mvcc.txn import Choice, check_revision, execute
+from kvserver.storage.mvcc.txn import Choice, Path, check_revision, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
+from kvserver.storage.mvcc.txn_repeats import branches_that_may_repeat, measure_repeats
 from kvserver.storage.mvcc.txn_response import txn_response
 from kvserver.storage.mvcc.validation import (
     check_delete,
@@ -104,12 +105,14 @@ class KVService:
         self._access = access
         self._auth = access.store
         self._txn_ops_max = txn_ops_max
+        self._request_bytes_max = REQUEST_BYTES_MAX
         self._times = times
         self._request_times = times.times
         self._quick_seconds = times.quick_seconds
         self._turns = turns
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        self._request_bytes_max = request_bytes_max
         unary: dict[str, UnaryHandler] = {
             "Range": self.range_,
             "Put": self.put,
@@ -167,6 +170,9 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read_linearizable(call, lambda: self._read_txn(call, request, arrived))
+        branches = branches_that_may_repeat(self._store, request, self._request_bytes_max)
+        if branches:
+            return self._read_linearizable(call, lambda: self._measure_txn(call, request, branches))
         if self._membership.rules_version() < (3, 7):
             operations = (*request.success, *request.failure)
             if any(op.request_range.revision > 0 for op in operations):
@@ -174,6 +180,20 @@ class KVService:
                 # revisions with the store's, which must be up to date.
                 return self._read_linearizable(call, lambda: self._propose_txn(call, request))
         self._propose_txn(call, request)
+        return None
+
+    def _measure_txn(
+        self, call: AnyCall, request: rpc_pb2.TxnRequest, branches: list[Path]
+    ) -> bytes | None:
+        """Propose a transaction with overlapping reads, unless its response would be too large."""
+        self._access.permit(call, request)
+
+        def propose() -> bytes | None:
+            self._propose_txn(call, request)
+            return None
+
+        self._sliced_reads.start(measure_repeats(self._store, branches), call, propose)
+        self._turns.check_clock()
         return None
 
     def _propose_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest) -> None:

@@ -11,13 +11,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from kvserver.errors import ResponseTooLarge
+from kvserver.errors import ResponseTooLarge, Timeout
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_cursor import LARGE_BYTES, Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.range_slices import PartialResponse, slices
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn import DELETE, END, PUT, RANGE, TXN, Choice, Path
+from kvserver.storage.mvcc.txn_repeats import READ_OVERHEAD_MICROSECONDS, RepeatedBytes, read_of
 from kvserver.wire.responses import (
     DELETE_OP,
     PUT_OP,
@@ -29,15 +30,17 @@ from kvserver.wire.responses import (
     range_summary,
 )
 
-READ_OVERHEAD_MICROSECONDS: Final = 50
-"""The estimated microseconds that a read takes in addition to those for its keys."""
-SMALL_BYTES: Final = 4 * 1024
-"""Results up to this size don't count towards the limit on repeated data in a response."""
+GROWTH_FACTOR: Final = 2
+"""A transaction that has changed keys may repeat this many times the usual amount of data. It was
+measured before it was proposed, but other writes may have enlarged its response since."""
 
 
 class TxnResponse(Cursor):
-    """Builds the response of a write or transaction that was already executed, in steps. `step`
-    raises `ResponseTooLarge` if overlapping reads return too many bytes more than once."""
+    """Builds the response of a write or transaction that was already executed, in steps.
+
+    If overlapping reads return too many bytes more than once, `step` raises `ResponseTooLarge`. For
+    a transaction that has changed keys, it raises `Timeout`, which clients don't take for a
+    refusal."""
 
     def __init__(
         self, store: Store, path: Path, changes: list[int], before: int, oldest: int
@@ -87,7 +90,9 @@ def _respond(
     `changes[n]` is the number of changes that were made before the operation `path[n]`. `before` is
     the store's revision before the first operation."""
     parts: list[bytes] = []
-    repeats = _RepeatedBytesLimit(store.limits.repeated_response_bytes_max)
+    repeats = RepeatedBytes()
+    has_written = changes[-1] > 0
+    repeats_max = store.limits.repeated_response_bytes_max * (GROWTH_FACTOR if has_written else 1)
     size = 0
     # For each open transaction: the index of its first part, and `size` when it began.
     open_txns: list[tuple[int, int]] = []
@@ -109,7 +114,7 @@ def _respond(
         own_changes = changes[position + 1] - changes[position]
         answer.reset(is_deleted=kind == DELETE)
         answer.held_bytes = size  # earlier operations have freed their memory for sorting
-        read = _read_of(kind, request) if kind == RANGE or own_changes else None
+        read = read_of(kind, request) if kind == RANGE or own_changes else None
         read_bytes = 0
         if read is not None:
             if read.revision > 0:
@@ -123,7 +128,8 @@ def _respond(
             yield READ_OVERHEAD_MICROSECONDS
             yield from slices(store, query, answer)
             read_bytes = answer.size_bytes()
-            repeats.add(query, read_bytes)
+            if repeats.add(query, read_bytes) > repeats_max:
+                raise Timeout() if has_written else ResponseTooLarge()
         if kind == RANGE:
             store.counters.ranges += 1
             tag = RANGE_OP
@@ -146,34 +152,3 @@ def _respond(
         parts.append(tail)
         size += len(head) + read_bytes + len(tail)
     answer.parts = parts
-
-
-def _read_of(kind: str, request: Any) -> rpc_pb2.RangeRequest | None:
-    """Return the Range that yields the records of an operation's response, if there are any."""
-    if kind == RANGE:
-        read: rpc_pb2.RangeRequest = request
-        return read
-    if kind not in (PUT, DELETE) or not request.prev_kv:
-        return None
-    range_end = request.range_end if kind == DELETE else b""
-    return rpc_pb2.RangeRequest(key=request.key, range_end=range_end)
-
-
-class _RepeatedBytesLimit:
-    """Limits the bytes that overlapping reads repeat in one response. A transaction can return all
-    the data once, as a Range can, but not many times."""
-
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
-        self._reads: list[tuple[RangeQuery, int]] = []
-        self._repeated_bytes = 0
-
-    def add(self, query: RangeQuery, size_bytes: int) -> None:
-        """Count a read. Raises `ResponseTooLarge` if too many bytes are repeated."""
-        if size_bytes <= SMALL_BYTES:
-            return
-        overlapping_bytes = sum([size for earlier, size in self._reads if earlier.overlaps(query)])
-        self._repeated_bytes += min(size_bytes, overlapping_bytes)
-        if self._repeated_bytes > self._bytes_max:
-            raise ResponseTooLarge
-        self._reads.append((query, size_bytes))
