@@ -58,7 +58,7 @@ from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.restore import leave_raise_to_server
-from kvserver.storage.bbolt.spool import ImageBuilder
+from kvserver.storage.bbolt.spool import write_image
 from kvserver.storage.datadir import (
     DataDir,
     etcd_excluded,
@@ -75,7 +75,6 @@ from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.segment import has_segments
 
 PROGRESS_SECONDS = 5.0
-WRITE_BYTES = 1 << 20
 QUOTA_SHARE_MAX = 0.95
 """The largest share of the quota that a converted database may use, so that the first writes
 fit."""
@@ -179,7 +178,7 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
             membership.restore()
             if not limits.drops_v2_keys:
                 refuse_v2_keys(membership)
-            _export(fs, backend, new_path)
+            write_image(fs, backend.open_snapshot(), new_path)
             _save_snapshot(
                 Snapshotter(fs, layout.snap), point, backend.applied_position, membership
             )
@@ -451,23 +450,3 @@ def _save_snapshot(
     snapshotter.save(snapshot)
     point.wal.save(HardState(stored.term, stored.vote, max(stored.commit, index)), [])
     point.wal.save_snapshot(index, snapshot.term, conf_state)
-
-
-def _export(fs: FileSystem, backend: LmdbBackend, path: str) -> None:
-    """Write the backend to a bbolt file at `path`."""
-    builder = ImageBuilder(backend.open_snapshot())
-    handle = fs.create(path)
-    try:
-        written = 0
-        is_complete = False
-        while not is_complete:
-            is_complete = builder.step()
-            if builder.waiting_bytes >= WRITE_BYTES or is_complete:
-                pages = builder.take()
-                fs.write(handle, pages, written, sync=False)
-                written += len(pages)
-        fs.write(handle, builder.metas, 0, sync=False)
-        fs.sync(handle)
-    finally:
-        builder.close()
-        fs.close(handle)

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from kvserver.app.bootstrap import Recovered
 from kvserver.app.force_new_cluster import requested_bump
+from kvserver.app.history_snapshot import save_history
 from kvserver.apply.alarms import Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
@@ -30,6 +31,8 @@ from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ConfChange, ConfState, Entry, EntryType
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.bbolt.importer import Importer
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.store import Store
 
 LEARNERS_MAX = 1000
@@ -41,9 +44,10 @@ DEFAULT_TTL_SECONDS_MIN = ttl_seconds_min(
 def raise_revision_if_requested(recovered: Recovered, config: Config, log: Logger) -> None:
     """Complete a forced start whose last entry asks for a higher revision (force_new_cluster.py).
 
-    This applies the log, and then replaces it with a raft snapshot. Members that are added later
-    therefore receive the database. From the log, they would compute the old revisions, because no
-    running member acts on that request. After a crash, the next start continues here."""
+    This applies the log, saves the history in a file, and then replaces the log with a raft
+    snapshot. Members that are added later therefore receive the database. From the log, they would
+    compute the old revisions, because no running member acts on that request. After a crash, the
+    next start continues here."""
     stored = recovered.raft_storage
     if not (stored.entries and requested_bump(stored.entries[-1])):
         return
@@ -54,7 +58,13 @@ def raise_revision_if_requested(recovered: Recovered, config: Config, log: Logge
     replay = Replay(
         recovered.backend, ttl_seconds_min(config.election_ticks, config.heartbeat_seconds)
     )
-    replay.apply([entry for entry in stored.entries if entry.index > recovered.applied_index])
+    unapplied = [entry for entry in stored.entries if entry.index > recovered.applied_index]
+    if unapplied:
+        replay.apply(unapplied[:-1])
+        directory = DataDir.at(config.data_dir).member
+        revision = replay.state.store.revision
+        save_history(RealFileSystem(), recovered.backend, directory, revision, log)
+        replay.apply(unapplied[-1:])
     image = encode_legacy_image(replay.state.membership)
     snapshot = stored.create_snapshot(index, replay.conf_state, image)
     recovered.snapshotter.save(snapshot)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from kvserver.membership.codec import decode_conf_context, encode_conf_context
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
 from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.in_process import running
 
 OWN, SECOND, THIRD = 1, 2, 3
@@ -109,7 +112,12 @@ async def test_unsafe_no_fsync_disables_syncs(tmp_path: Path, is_unsafe: bool) -
 
 
 @pytest.mark.parametrize(
-    "failing", ["kvserver.app.replay.Replay.apply", "kvserver.app.replay.encode_legacy_image"]
+    "failing",
+    [
+        "kvserver.app.replay.Replay.apply",
+        "kvserver.app.history_snapshot._append_digest",
+        "kvserver.app.replay.encode_legacy_image",
+    ],
 )
 async def test_interrupted_forced_start_raises_the_revision_at_the_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
@@ -132,3 +140,52 @@ async def test_interrupted_forced_start_raises_the_revision_at_the_next_start(
         assert found.header.revision > 10**12
         assert [kv.value for kv in found.kvs] == [b"v"]
         assert len((await member.cluster.MemberList(rpc.MemberListRequest())).members) == 1
+    assert snapshots_in(tmp_path / "copy") == ["before-force-2.db"]
+
+
+def snapshots_in(data_dir: Path) -> list[str]:
+    return [path.name for path in data_dir.glob("member/before-force-*")]
+
+
+async def leave_deleted_key_and_lost_peer(data_dir: Path) -> None:
+    async with running(data_dir) as member:
+        await member.kv.Put(rpc.PutRequest(key=b"deleted", value=b"v"))
+        await member.kv.DeleteRange(rpc.DeleteRangeRequest(key=b"deleted"))
+        added = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)
+        await member.cluster.MemberAdd(added)
+
+
+async def test_forced_start_saves_the_history_that_it_compacts(tmp_path: Path) -> None:
+    await leave_deleted_key_and_lost_peer(tmp_path / "m1")
+    async with running(tmp_path / "m1", force_new_cluster=True) as member:
+        [path] = [line["path"] for line in member.log.lines if "saved the history" in line["msg"]]
+    assert RealFileSystem().mode(path) & 0o077 == 0
+    restore = ["snapshot", "restore", path, "--keep-revisions", f"--data-dir={tmp_path}/copy"]
+    assert kvutl(restore) == 0
+    async with running(tmp_path / "copy") as copy:
+        found = await copy.kv.Range(rpc.RangeRequest(key=b"deleted", revision=2))
+        assert ([kv.value for kv in found.kvs], found.header.revision) == ([b"v"], 3)
+
+
+async def test_forced_start_that_keeps_the_history_saves_no_snapshot(tmp_path: Path) -> None:
+    await leave_deleted_key_and_lost_peer(tmp_path)
+    async with running(tmp_path, force_new_cluster=True, keep_revisions=True):
+        assert snapshots_in(tmp_path) == []
+
+
+@pytest.mark.parametrize("is_noticed_early", [True, False])
+async def test_full_disk_does_not_prevent_a_forced_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_noticed_early: bool
+) -> None:
+    def fill_disk(*arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    await leave_deleted_key_and_lost_peer(tmp_path)
+    if is_noticed_early:
+        monkeypatch.setattr(RealFileSystem, "free_bytes", lambda self, path: 30_000_000)
+    else:
+        monkeypatch.setattr("kvserver.app.history_snapshot._append_digest", fill_disk)
+    async with running(tmp_path, force_new_cluster=True) as member:
+        assert (await member.kv.Put(rpc.PutRequest(key=b"k"))).header.revision > 10**12
+        assert member.log.find("cannot save the history in a snapshot; continuing without it")
+    assert snapshots_in(tmp_path) == []

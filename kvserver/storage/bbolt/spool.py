@@ -18,13 +18,14 @@ import os
 import tempfile
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Protocol
 
 from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.platform import system
 from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
-from kvserver.storage.filesystem import RealFileSystem, require_space
+from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle, require_space
 
 TEMPORARY_PREFIX = "tmp-snapshot-"
 """The name prefix of a backup's temporary file, if the file system can't create unnamed files.
@@ -37,6 +38,7 @@ BURST_BYTES = 2 * WAL_SEGMENT_BYTES
 allows for one new WAL segment and one flush."""
 CHECK_SECONDS = 0.02
 """The interval at which the free disk space is checked while a snapshot is being sent."""
+WRITE_BYTES = 1 << 20
 STEP_RECORDS = 250
 """The number of records that are copied into a backup before other requests can run. Copying them
 takes about 0.3 ms."""
@@ -97,6 +99,21 @@ class ImageBuilder:
         """Close the view of the backend. Can be called more than once."""
         self._steps = iter(())
         self._view.close()
+
+
+def write_image(fs: FileSystem, view: ClosableView, path: str) -> None:
+    """Write a bbolt database to the new file `path`, and close `view`. Blocks."""
+    with closing(ImageBuilder(view)) as builder, closing_handle(fs, fs.create(path)) as handle:
+        written = 0
+        is_complete = False
+        while not is_complete:
+            is_complete = builder.step()
+            if builder.waiting_bytes >= WRITE_BYTES or is_complete:
+                pages = builder.take()
+                fs.write(handle, pages, written, sync=False)
+                written += len(pages)
+        fs.write(handle, builder.metas, 0, sync=False)
+        fs.sync(handle)
 
 
 class SpoolFile:
