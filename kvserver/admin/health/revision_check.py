@@ -81,25 +81,33 @@ def check_key_counts(client: Client, health: Health) -> Iterator[Finding]:
 
 
 def check_hashes(client: Client, health: Health) -> Iterator[Finding]:
-    """Compare the members' hashes at one revision, and report different data if they differ.
-
-    A member is left out if it returns no hash, as it does for a user without the role root."""
+    """Compare the members' hashes at one revision, and report different data if they differ. Also
+    report each member whose hash couldn't be compared, and why."""
+    if len(health.rows) < 2:
+        return
     members = _readable_members(health)
-    large = [member for member in members if _is_large_etcd(member)]
-    if large and len(members) > 1:
-        names = ", ".join(member.label for member in large)
-        summary = f"The data of {names} wasn't compared, because hashing it can slow etcd down."
-        advice = "Compare the hashes when the cluster isn't busy."
-        yield Finding(
-            FindingId.DATA_NOT_COMPARED, Severity.OK, "Data", summary, advice, COMPARE_HASHES
-        )
+    for_later = "Compare the hashes when the cluster isn't busy."
+    if absent := [row.member.label for row in health.rows if row.member not in members]:
+        advice = "Run kvctl doctor again when all members respond and have caught up."
+        yield _not_compared(absent, "it is out of reach or not up to date", advice)
+    if large := [member for member in members if _is_large_etcd(member)]:
+        labels = [member.label for member in large]
+        yield _not_compared(labels, "hashing it can slow etcd down", for_later)
     others = [member for member in members if member not in large]
     if len(others) < 2:
         return
     hashes = current_hashes(client, others, health.revision)
     returned = [result for result in hashes if result.hash is not None]
+    if failed := [result for result in hashes if result.hash is None]:
+        reasons = "; ".join(dict.fromkeys(result.failure for result in failed))
+        advice = "Try again. If authentication is enabled, that needs a user with the role root."
+        labels = [result.label for result in failed]
+        yield _not_compared(labels, f"the request for its hash failed: {reasons}", advice)
     level, summary = verdict(returned)
-    if len(returned) > 1 and level == "danger":
+    if level == "warn":
+        labels = [result.label for result in returned]
+        yield _not_compared(labels, "it is compacted to different revisions", for_later)
+    elif level == "danger" and len(returned) > 1:
         yield Finding(
             FindingId.DATA_CORRUPT,
             Severity.DANGER,
@@ -108,6 +116,13 @@ def check_hashes(client: Client, health: Health) -> Iterator[Finding]:
             DIFFERENT_DATA_ADVICE,
             COMPARE_HASHES,
         )
+
+
+def _not_compared(labels: list[str], reason: str, advice: str) -> Finding:
+    summary = f"The data of {', '.join(labels)} wasn't compared, because {reason}."
+    return Finding(
+        FindingId.DATA_NOT_COMPARED, Severity.OK, "Data", summary, advice, COMPARE_HASHES
+    )
 
 
 def _is_large_etcd(member: Member) -> bool:

@@ -31,8 +31,8 @@ def clients(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Client]]:
         yield [first, second, third]
 
 
-def findings(clients: list[Client], **status):
-    members = [
+def members_of(clients: list[Client], **status):
+    return [
         replace(
             responding(number, revision=2, **status),
             id=client.status().header.member_id,
@@ -40,7 +40,10 @@ def findings(clients: list[Client], **status):
         )
         for number, client in enumerate(clients, start=1)
     ]
-    return list(check_hashes(clients[0], health_of(members)))
+
+
+def findings(clients: list[Client], **status):
+    return list(check_hashes(clients[0], health_of(members_of(clients, **status))))
 
 
 def test_equal_members_give_no_finding(clients: list[Client]) -> None:
@@ -59,3 +62,32 @@ def test_member_with_another_value_is_named(clients, server, size_bytes) -> None
 def test_large_etcd_is_not_hashed_and_the_finding_says_so(clients: list[Client]) -> None:
     [finding] = findings(clients, server=Server.ETCD, db_in_use_bytes=ETCD_HASHED_BYTES_MAX + 1)
     assert finding.id == "data-not-compared"
+
+
+def test_member_that_returns_no_hash_is_named(clients: list[Client]) -> None:
+    members = members_of(clients)
+    members[2] = replace(members[2], reached_at="http://127.0.0.1:1")
+    [finding] = check_hashes(clients[0], health_of(members))
+    assert finding.id == "data-not-compared"
+    assert finding.summary.startswith("The data of m3 wasn't compared, because the request for")
+
+
+def test_member_that_is_down_is_named(clients: list[Client]) -> None:
+    members = members_of(clients)
+    members[2] = replace(members[2], status=None, reached_at="")
+    [finding] = check_hashes(clients[0], health_of(members))
+    assert finding.summary.startswith("The data of m3 wasn't compared")
+
+
+def test_members_with_different_compactions_are_not_compared(tmp_path) -> None:
+    with (
+        running_cluster(KEYDECK, tmp_path / "m1") as [m1],
+        running_cluster(KEYDECK, tmp_path / "m2") as [m2],
+        m1.client() as first,
+        m2.client() as second,
+    ):
+        first.put("key", "right")
+        second.put("key", "wrong")
+        first.compact(1)
+        [finding] = findings([first, second])
+    assert "compacted to different revisions" in finding.summary
