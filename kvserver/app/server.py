@@ -28,6 +28,7 @@ from kvserver.app.systemd import notify_ready
 from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
+from kvserver.config.security import warn_of_open_urls
 from kvserver.errors import FatalError, KeydeckError
 from kvserver.http.metrics.server import register_certificates
 from kvserver.http.repair_app import RepairApp, RepairProgress
@@ -354,6 +355,7 @@ class MemberServer:
                 "the client and peer ports trust the same CA, so any client can bypass "
                 "authentication on the peer port; use a separate CA or --peer-cert-allowed-cn"
             )
+        warn_of_open_urls(self._config, self._log, is_auth_enabled=self._core.state.auth.is_enabled)
         await self._listeners.listen_to_clients(services.clients)
         services.monitoring_app.are_client_ports_open = True
         if is_repairing:

@@ -15,6 +15,7 @@ from kvserver.config.config_file import read_file
 from kvserver.config.errors import ConfigError, UsageError
 from kvserver.config.flags import FLAGS, GROUPS, Flag
 from kvserver.config.logging import make_logger
+from kvserver.config.security import refuse_ignored_cert_auth
 from kvserver.config.sources import (
     Options,
     add_environment,
@@ -81,7 +82,9 @@ def add_other_sources(options: Options, environment: Mapping[str, str]) -> Optio
         add_environment(options, environment)
         return options
     ignored_flags = sorted(set(options.values) - {"config-file"})
-    options = read_file(path)
+    file = read_file(path)
+    refuse_ignored_cert_auth(file, options, environment)
+    options = file
     options.values["config-file"] = path
     options.log("info", "loaded server configuration, other configuration command line flags and "
                 "environment variables will be ignored if provided", path=path)  # fmt: skip

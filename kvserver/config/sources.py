@@ -33,6 +33,8 @@ class Options:
     values: dict[str, Any] = field(default_factory=dict)
     log_lines: list[tuple[str, str, dict[str, Any]]] = field(default_factory=list)
     """Log lines as (level, message, fields). They are kept until the logger has been created."""
+    unknown_keys: dict[str, Any] = field(default_factory=dict)
+    """The values of a config file's unknown keys, by their dotted paths."""
     wants_help: bool = False
 
     def log(self, level: str, message: str, **fields: Any) -> None:

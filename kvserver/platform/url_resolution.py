@@ -58,3 +58,14 @@ def local_host(urls: Iterable[str]) -> str:
             if not (address.is_loopback or address.is_unspecified):
                 return host
     return ""
+
+
+def is_on_network(url: str) -> bool:
+    """Whether other machines can connect to a server that listens at `url`."""
+    if not url.startswith("http"):
+        return False
+    host = urlsplit(url).hostname or ""
+    try:
+        return not ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host != "localhost"

@@ -244,7 +244,9 @@ def test_config_file_needs_no_advertised_client_urls(tmp_path: Path) -> None:
 
 def test_suspicious_flag_values_cause_warnings() -> None:
     config = checked(
-        "--max-request-bytes=20000000", "--bcrypt-cost=99", "--cert-file=c", "--client-cert-auth"
+        *("--max-request-bytes=20000000", "--bcrypt-cost=99", "--cert-file=c", "--key-file=k"),
+        *("--client-cert-auth", "--listen-client-urls=https://10.0.0.1:1,http://127.0.0.1:2"),
+        "--advertise-client-urls=https://10.0.0.1:1",
     )
     messages = " | ".join(message for message, _ in warnings(config))
     for part in (

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tls.certificates import serial_text
 from tests.support.access.certificates import Authority
-from tests.support.members.clusters import ClusterMember, cluster_of
+from tests.support.members.clusters import ClusterMember, cluster_of, retry_during_elections
 from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 SECONDS_MAX = 120.0
@@ -152,3 +154,47 @@ def test_peer_with_another_common_name_is_logged_once(tmp_path: Path) -> None:
             )
         assert log_of(two[0]).count("its name isn't allowed") <= 6
         assert log_of(two[0]).count("rejected connection") <= 4
+
+
+def test_turning_on_tls_as_the_guide_says_never_stops_the_cluster(tmp_path: Path) -> None:
+    """Follows "Turn on TLS in an existing cluster" in docs/guides/tls.md."""
+    clients, peers = Authority(), Authority()
+    alice = clients.issue("alice", "127.0.0.1").write(tmp_path, "alice")
+    (tmp_path / "ca.crt").write_bytes(clients.certificate)
+    tls = {
+        "tls_ca": clients.certificate,
+        "tls_certificate": Path(alice[0]).read_bytes(),
+        "tls_key": Path(alice[1]).read_bytes(),
+    }
+
+    def write_through_all_but(skipped: ClusterMember | None) -> None:
+        for member in three.members:
+            if member is not skipped:
+                with member.process.channel() as member.channel:
+                    member.put(b"k", b"v")
+
+    def restart(member: ClusterMember, *flags: str, uses_tls: bool = False) -> None:
+        member.process.terminate()
+        write_through_all_but(member)
+        member.process.flags = (*member.process.flags, *flags)
+        if uses_tls:
+            member.process.tls = tls
+            member.process.peer_scheme = "https"
+        member.process.start()
+        write_through_all_but(None)
+
+    with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND) as three:
+        for member in three.members:
+            name = member.process.name
+            certificate, key = clients.issue(name, "127.0.0.1").write(tmp_path, f"{name}-client")
+            *peer_files, _ = flags_of(tmp_path, peers, name)
+            files = (f"--cert-file={certificate}", f"--key-file={key}")
+            restart(member, *files, f"--trusted-ca-file={tmp_path}/ca.crt", *peer_files)
+        for member in three.members:
+            with member.process.channel() as member.channel:
+                url = member.peer_url.replace("http:", "https:")
+                member_id = member.status().header.member_id
+                update = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
+                retry_during_elections(partial(member.cluster.MemberUpdate, update, timeout=60))
+            write_through_all_but(member)
+            restart(member, "--client-cert-auth", "--peer-client-cert-auth", uses_tls=True)

@@ -71,7 +71,7 @@ def start_command_context(
     There is one command for each kind of server in the cluster: Keydeck, etcd or both."""
     members = forms.members_of(poll.health)
     flags = start_flags(name or "NAME", member.peer_urls, members, member, client_url)
-    if cluster.tls_certificate:
+    if cluster.tls_certificate and "cert-file" in flags:
         # Require client certificates, because the new member would otherwise accept any client.
         flags |= {"trusted-ca-file": "CLIENT-CA.crt", "client-cert-auth": "true"}
     all_flags = {"data-dir": f"{name or 'NAME'}.data"} | flags

@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 
-from kvserver.admin.auth_status import auth_status
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.health.activity import (
     LINK_AND_DISK_METRICS,
@@ -27,8 +26,8 @@ from kvserver.admin.health.activity import (
     with_links_and_disks,
     with_metrics,
 )
-from kvserver.admin.health.cluster_checks import check_auth
 from kvserver.admin.health.diagnosis import diagnose
+from kvserver.admin.health.exposure import check_exposure
 from kvserver.admin.health.facts import Member, SecondCluster
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.latency_checks import SLOW_WRITE_FINDINGS
@@ -58,9 +57,8 @@ from kvserver.admin.health.unfinished_work import (
     check_flags,
     check_learners,
     check_urls,
-    is_on_network,
 )
-from kvserver.client import CallFailed, Client, Endpoint
+from kvserver.client import Client, Endpoint
 from kvserver.client.waiting import in_thread, monotonic
 from kvserver.platform.clock import SystemClock
 
@@ -309,31 +307,3 @@ def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Fin
     )
     severity = Severity.WARN if revision > UNCOMPACTED_REVISIONS_MAX else Severity.OK
     yield Finding(FindingId.NEVER_COMPACTED, severity, "No compaction", summary, advice)
-
-
-def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Finding]:
-    """Report these security risks:
-
-    - other machines can reach a client URL without TLS;
-    - users exist, but authentication is off;
-    - no users exist, and other machines can connect without a client certificate."""
-    urls = {url for member in members for url in (*member.endpoints, member.reached_at)}
-    exposed = sorted(filter(is_on_network, urls))
-    plain = [url for url in exposed if url.startswith("http://")]
-    if plain:
-        summary = f"Values and passwords cross the network unencrypted: {', '.join(plain)}."
-        advice = "Give the members certificates, and use https:// URLs."
-        yield Finding(FindingId.NO_TLS, Severity.WARN, "No TLS", summary, advice, "kvctl guide tls")
-    # If this client has a certificate, the members probably require one.
-    unguarded = plain if client.config.tls_certificate else exposed
-    with suppress(CallFailed):  # these calls fail without the role root, or before etcd 3.5
-        if auth_status(client).enabled:
-            return
-        if client.list_users().users:
-            yield from check_auth(is_disabled=True)
-        elif unguarded:
-            summary = f"Anyone who can reach {', '.join(unguarded)} can read and change all keys."
-            advice = "Create users, and enable authentication."
-            yield Finding(
-                FindingId.NO_USERS, Severity.WARN, "No users", summary, advice, "kvctl guide users"
-            )

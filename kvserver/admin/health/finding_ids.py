@@ -59,6 +59,7 @@ class FindingId(StrEnum):
     NO_RESPONSE = "no-response"
     NO_TLS = "no-tls"
     NO_USERS = "no-users"
+    OPEN_PEER_PORT = "open-peer-port"
     OTHER_CLUSTER = "other-cluster"
     QUORUM = "quorum"
     QUORUM_LOST = "quorum-lost"

@@ -7,7 +7,6 @@ reports them: the console raises no alerts, and the operator ignores them."""
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from kvserver.admin.health.facts import Member
@@ -15,7 +14,7 @@ from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.metrics import Metrics
 from kvserver.admin.health.model import Finding, Health, Severity
 from kvserver.admin.health.observer import LOCAL_HOSTS
-from kvserver.platform.url_resolution import resolve_host, resolved_url
+from kvserver.platform.url_resolution import is_on_network, resolve_host, resolved_url
 
 FORCED = "keydeck_force_new_cluster_enabled"
 PEER_URL = "keydeck_advertised_peer_url"
@@ -125,14 +124,3 @@ def _have_common_url(first: Sequence[str], second: Sequence[str]) -> bool:
 def _is_remote(url: str) -> bool:
     """Whether `url` names a host that other machines can address, unlike localhost or 0.0.0.0."""
     return is_on_network(url) and urlsplit(url).hostname not in LOCAL_HOSTS
-
-
-def is_on_network(url: str) -> bool:
-    """Whether other machines can connect to a server that listens at `url`."""
-    if not url.startswith("http"):
-        return False
-    host = urlsplit(url).hostname or ""
-    try:
-        return not ip_address(host).is_loopback
-    except ValueError:
-        return host != "localhost"

@@ -10,6 +10,7 @@ from functools import partial
 from kvserver.apply.alarms import Alarms, alarm_name
 from kvserver.apply.applier import Applier
 from kvserver.config import Config
+from kvserver.config.security import open_urls
 from kvserver.config.values import GATES
 from kvserver.http.monitoring_app import HealthCounters
 from kvserver.member.applying.apply_loop import ApplyLoop
@@ -144,6 +145,12 @@ def register_settings(registry: Registry, config: Config) -> None:
         "gauge",
         "1 for each URL in --initial-advertise-peer-urls.",
         lambda: [({"url": url}, 1) for url in dict.fromkeys(config.initial_advertise_peer_urls)],
+    )
+    registry.labelled(
+        "keydeck_open_listen_url",
+        "gauge",
+        "1 for each client or peer URL at which other machines can connect without a certificate.",
+        lambda: [({"port": port, "url": url}, 1) for port, url in open_urls(config)],
     )
 
 

@@ -15,10 +15,10 @@ from kvserver.admin.health.doctor_checks import (
     AUTO_COMPACTION,
     COMPACTED,
     check_compaction,
-    check_exposure,
     examine,
     usual_round_trip_seconds,
 )
+from kvserver.admin.health.exposure import check_exposure
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.latency_checks import SLOW_SECONDS
 from kvserver.admin.health.metrics import LATENCIES, Metrics
@@ -133,6 +133,38 @@ def test_unprotected_network_address_is_reported(server, url: str, expected) -> 
     with Client(server.client_url) as client:
         findings = check_exposure(client, [Member(1, "m1", False, (url,))])
         assert [finding.id for finding in findings] == expected
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("http://10.0.0.1:2380", ["open-peer-port"]),
+        ("https://10.0.0.1:2380", []),
+        ("http://localhost:2380", []),
+    ],
+)
+def test_plain_peer_url_on_the_network_is_reported(server, url: str, expected) -> None:
+    member = replace(Member(1, "m1", False, ()), peer_urls=(url,))
+    with Client(server.client_url) as client:
+        assert [finding.id for finding in check_exposure(client, [member])] == expected
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+async def test_open_listen_urls_are_logged_and_reported(tmp_path, monkeypatch, is_open) -> None:
+    """The member advertises loopback, like a container that listens on all addresses."""
+    if is_open:
+        monkeypatch.setattr("kvserver.config.security.is_on_network", lambda url: True)
+
+    def finding_ids() -> set[str]:
+        with Client(member.address) as client:
+            return {finding.id for finding in examine(client, 60).findings}
+
+    async with running(tmp_path) as member:
+        reported = await asyncio.to_thread(finding_ids)
+    risks = {"no-tls", "no-users", "open-peer-port"}
+    assert reported & risks == (risks if is_open else set())
+    warning = "anyone who can reach this URL can read and change all keys"
+    assert bool(member.log.find(warning)) == is_open
 
 
 def test_missing_backup_is_a_finding(kvctl, tmp_path: Path) -> None:

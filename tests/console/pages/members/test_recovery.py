@@ -165,8 +165,9 @@ def test_commands_quote_names_and_peer_urls(page_for) -> None:
 
 def test_new_member_requires_client_certificates_if_the_console_uses_one() -> None:
     poll = Poll(health_of([OLD, NEW]), {}, {})
-    context = start_command_context(Cluster(tls_certificate="PEM"), poll, NEW, "m2")
-    assert "--client-cert-auth=true" in context["start_lines"][0][1]
+    for url, is_required in (("https://m2:2379", True), ("http://m2:2379", False)):
+        context = start_command_context(Cluster(tls_certificate="PEM"), poll, NEW, "m2", url)
+        assert ("--client-cert-auth=true" in context["start_lines"][0][1]) == is_required
 
 
 def test_continuing_from_a_member_includes_restarting_the_clients(page_for) -> None:
