@@ -11,6 +11,7 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     read_keys(moment, prefix_range(b"app/"))
     write_snapshot(moment, file)                   # for kvutl or etcdutl
     verify(moment)
+    ChangeLog(catalog.of_timeline(1).periods)      # who changed which key, and when
     apply_retention(target, Retention(snapshots=7), now)
 
 A `Runner` copies a cluster's changes to a `Target`, which is a directory or an S3 bucket. These
@@ -23,6 +24,7 @@ terms describe what a target holds:
 - A *period* is a snapshot and the series that continue it without a missing revision.
 - A *gap* is a time that can't be restored, because the cluster changed while no series recorded it.
 - A *loss* is a runner's note that it has found stored changes of a period missing.
+- The *index* lists the keys, times and authors of a series' changes. A restore doesn't need it.
 - A *timeline* is all periods of one history of the data. Another one begins if the cluster may have
   lost data; `lineage.py` decides that. Two timelines can have the same revision numbers, so a
   person must choose which one to restore.
@@ -41,6 +43,7 @@ changes, retention keeps the whole timeline.
 """
 
 from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, read_catalog
+from kvserver.backup.change_log import ChangeLog
 from kvserver.backup.errors import (
     Damaged,
     ForeignBackup,
@@ -67,6 +70,7 @@ from kvserver.backup.verification import (
 
 __all__ = [
     "Catalog",
+    "ChangeLog",
     "Damaged",
     "ForeignBackup",
     "Loss",

@@ -681,7 +681,7 @@ def read_catalog(target: Target) -> Catalog:
     snapshots: dict[str, dict[StoredSnapshot, bool]] = {}
     for snapshot, is_whole in format.list_snapshots(target).items():
         snapshots.setdefault(snapshot.series, {})[snapshot] = is_whole
-    recorded = format.list_recorded_series(target)
+    recorded = format.list_series_in(target, format.USERS)
     origins = {origin.series: origin for origin in format.list_origins(target)}
     names = {*snapshots, *origins}
     # A series without a head counts only if it has recorded a change. Otherwise it may just be

@@ -7,6 +7,7 @@ The objects have these names:
 
     snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
+    index/<series>/<last revision>-<first revision>-<earliest second>-<latest second>
     users/<series>/<index>-<generation>-<auth revision>-<enabled>[-<since>-<until>]
     compactions/<series>/<since>-<compact revision>
     losses/<series>-<end>
@@ -23,8 +24,8 @@ compaction, a loss and a change of users, the name holds all the information.
 a series needs no marker.
 
 Only the process that started a series writes to it. That process stops writing when it finds the
-head of a later series, or a snapshot of a later timeline. Any runner may note a loss. Only heads
-are updated in place.
+head of a later series, or a snapshot of a later timeline. Any runner may note a loss, and index
+the series that it continues. Only heads and the index (`index.py`) are updated in place.
 
 A snapshot is etcd's file, unchanged. That file ends with a SHA-256, whose first bytes are in the
 name. Every other object has three parts:
@@ -63,6 +64,7 @@ MAGIC = b"keydeck-backup "
 FORMAT = b"1"
 SNAPSHOTS = "snapshots"
 CHANGES = "changes"
+INDEX = "index"
 USERS = "users"
 HEADS = "heads"
 COMPACTIONS = "compactions"
@@ -80,6 +82,7 @@ _SNAPSHOT = re.compile(
     rf"{SNAPSHOTS}/{_SERIES}-(\d+)-{_TIME}-{_TWO_NUMBERS}-(\d+)-([0-9a-f]{{16}})\.db"
 )
 _CHANGES = re.compile(rf"{CHANGES}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO_NUMBERS}-(\d+)")
+_INDEX = re.compile(rf"{INDEX}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO_NUMBERS}")
 _USERS = re.compile(
     rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO_NUMBERS}-([01])(?:-{_TWO_NUMBERS}-{_TWO_NUMBERS})?"
 )
@@ -365,6 +368,43 @@ def unpack_changes(compressed: bytes) -> Changes:
     return Changes(body, header["times_ms"], dict(header["leases"]))
 
 
+# The index
+
+
+class IndexFile(NamedTuple):
+    """A stored object of the index. It covers the revisions `first` to `last`, which were written
+    from the Unix time `earliest` to `latest`, in seconds."""
+
+    series: str
+    last: int
+    first: int
+    earliest: int
+    latest: int
+
+    @property
+    def name(self) -> str:
+        times = f"{self.earliest}-{self.latest}"
+        return f"{INDEX}/{self.series}/{self.last:019}-{self.first:019}-{times}"
+
+
+def list_index(target: Target, series: str, after: int = 0) -> Iterator[IndexFile]:
+    """Yield the objects of `series` that cover revisions above `after`, oldest first."""
+    folder = f"{INDEX}/{series}"
+    for name, _ in target.list(folder, after=f"{folder}/{after + 1:019}"):
+        if parts := _INDEX.fullmatch(name):
+            yield IndexFile(series, *map(int, parts.groups()[1:]))
+
+
+def write_index(target: Target, file: IndexFile, header: Mapping[str, Any], body: bytes) -> None:
+    _write(target, file.name, _compressed(header, body))
+
+
+def download_index(target: Target, file: IndexFile) -> bytes:
+    """Return the compressed part of an object. Raises `Damaged` if the object is missing or
+    damaged, or `TargetError` if the target is unavailable."""
+    return _download(target, file.name)
+
+
 # Compactions
 
 
@@ -467,12 +507,12 @@ def list_users(target: Target, series: str) -> list[UsersFile]:
     return files
 
 
-def list_recorded_series(target: Target) -> set[str]:
-    """Return the names of the series that have users files. These are all series except single
-    snapshots."""
+def list_series_in(target: Target, folder: str) -> set[str]:
+    """Return the names of the series that have objects in a folder. For USERS, these are all series
+    except single snapshots."""
     # A directory target lists "users/<series>", and a bucket lists "users/<series>/<file>".
-    pattern = rf"{USERS}/(?P<series>{_SERIES})(/|$)"
-    matches = (re.match(pattern, name) for name, _ in target.list(USERS))
+    pattern = rf"{folder}/(?P<series>{_SERIES})(/|$)"
+    matches = (re.match(pattern, name) for name, _ in target.list(folder))
     return {parts["series"] for parts in matches if parts}
 
 

@@ -20,6 +20,8 @@ class Policy:
     upload_seconds: float = 2.0
     """The time between two uploads of changes. The cluster's current revision is read twice in this
     time."""
+    index_seconds: float = 60.0
+    """The time between two objects of the index."""
     unobserved_seconds_max: float = 10.0
     """If the cluster doesn't answer for longer than this, the current series ends."""
     check_seconds: float = 60.0

@@ -20,12 +20,11 @@ import hashlib
 import logging
 import os
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, reduce
-from itertools import accumulate, groupby, pairwise
+from itertools import groupby, pairwise
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
@@ -37,6 +36,7 @@ from kvserver.backup.catalog import Moment
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import ChangesFile, UsersFile, time_text
 from kvserver.backup.target import temporary_file, temporary_space
+from kvserver.backup.threads import read_ahead
 from kvserver.backup.users import NO_USERS, AuthVersion, Users, users_in
 from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
@@ -63,8 +63,6 @@ UNKNOWN_LOCK_TTL_SECONDS = 60
 """The TTL for a lock's lease if none was recorded; etcd's sessions have the same default. It is
 short, because a lock that outlives its holder blocks all other clients."""
 LISTED_NAMES_MAX = 10
-PARALLEL_DOWNLOADS_MAX = 32
-PARALLEL_DOWNLOAD_BYTES_MAX = 16 * 1024 * 1024
 
 log = logging.getLogger(__name__)
 
@@ -169,6 +167,24 @@ def iterate_keys(moment: Moment, keys: KeyRange) -> Iterator[kv_pb2.KeyValue]:
                 kv = kv_pb2.KeyValue.FromString(record)
                 if kv.key and kv.key in keys and not is_tombstone(position):
                     yield kv
+
+
+def read_versions(moment: Moment, keys: Collection[bytes]) -> dict[bytes, kv_pb2.KeyValue]:
+    """Return those of `keys` that exist at a moment within the history of its snapshot. This reads
+    the snapshot backwards, and only until it has found them."""
+    unseen = set(keys)
+    versions = {}
+    end = bound_after(moment.revision)
+    with open_state(moment) as state:
+        buckets = {bucket.name: bucket for bucket in state.image.buckets()}
+        for position, record in buckets[tables.KEY.encode()].descending():
+            if position < end and (kv := kv_pb2.KeyValue.FromString(record)).key in unseen:
+                unseen.remove(kv.key)
+                if not is_tombstone(position):
+                    versions[kv.key] = kv
+                if not unseen:
+                    break
+    return versions
 
 
 def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
@@ -301,16 +317,10 @@ class State:
             reached = file.last
 
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
-        """Yield the content of `files` in order. Several files are downloaded in parallel,
-        because most are small and an object store has a high latency. They are unpacked one at a
-        time, because a small file can hold megabytes of compressed values."""
+        """Yield the content of `files` in order. They are unpacked one at a time, because a small
+        file can hold megabytes of compressed values."""
         download = partial(format.download_changes, self.moment.target)
-        with ThreadPoolExecutor(PARALLEL_DOWNLOADS_MAX) as pool:
-            while files:
-                totals = accumulate(file.size_bytes for file in files[:PARALLEL_DOWNLOADS_MAX])
-                count = max(1, sum(total <= PARALLEL_DOWNLOAD_BYTES_MAX for total in totals))
-                yield from map(format.unpack_changes, pool.map(download, files[:count]))
-                files = files[count:]
+        return map(format.unpack_changes, read_ahead(download, files, lambda one: one.size_bytes))
 
     def compacted(self, revision: int, superseded_by: int) -> Iterator[list[Pair]]:
         """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3):

@@ -212,6 +212,16 @@ def _delete_unneeded_objects(
             delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
+    if deleted:  # not every minute, because it lists the whole index of a bucket
+        _delete_orphaned_index(catalog)
+
+
+def _delete_orphaned_index(catalog: Catalog) -> None:
+    """Delete the index of series that are gone. Keydeck 0.2.0 deletes a series without it."""
+    target = catalog.target
+    for series in format.list_series_in(target, format.INDEX) - catalog.series.keys():
+        if not any(format.list_changes(target, series, also_damaged=True)):
+            _delete_index(target, series, math.inf)
 
 
 def _is_being_recorded(catalog: Catalog, now: float) -> bool:
@@ -255,14 +265,14 @@ def delete_series(target: Target, series: Series) -> None:
     _delete_losses(target, series.name, before=math.inf)
     for file in format.list_users(target, series.name):
         target.delete(file.name)
-    for folder in (format.CHANGES, format.COMPACTIONS, format.USERS):
+    for folder in (format.CHANGES, format.INDEX, format.COMPACTIONS, format.USERS):
         _delete_partial_files(target, f"{folder}/{series.name}", before=math.inf)
     if series.origin:
         target.delete(series.origin.name)
 
 
 def _delete_before(target: Target, series: str, revision: float, compacted: float) -> None:
-    """Delete the changes, compactions and users that are needed only before the oldest kept
+    """Delete the changes, index, compactions and users that are needed only before the oldest kept
     snapshot. That snapshot has `revision` and the compact revision `compacted`."""
     deleted = []
     for file in format.list_changes(target, series, also_damaged=True):
@@ -272,6 +282,8 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
         deleted.append(file)
     if deleted:
         log.info("deleted the changes of revisions %d to %d", deleted[0].first, deleted[-1].last)
+    if deleted or revision == math.inf:  # otherwise, save a listing
+        _delete_index(target, series, revision)
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
@@ -281,6 +293,13 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
         for users in format.list_users(target, series):
             if users.index < needed.index:
                 target.delete(users.name)
+
+
+def _delete_index(target: Target, series: str, revision: float) -> None:
+    for file in format.list_index(target, series):
+        if file.last > revision:
+            break
+        target.delete(file.name)
 
 
 def _delete_losses(target: Target, series: str, before: float) -> None:

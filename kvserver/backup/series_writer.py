@@ -29,6 +29,7 @@ from kvserver.backup.format import (
     Point,
     StoredSnapshot,
 )
+from kvserver.backup.indexer import Indexer
 from kvserver.backup.policy import RETRY_SECONDS, Policy, backoff
 from kvserver.backup.progress import FAILURES, Progress, failure_text, warning_if_slow
 from kvserver.backup.recording import Recording, Revision, Sample
@@ -55,8 +56,9 @@ log = logging.getLogger(__name__)
 class SeriesWriter:
     """Records one series. An instance runs once, on the runner's event loop.
 
-    Four tasks watch the changes, sample the cluster's position, take snapshots and upload. They
-    are independent: a slow target doesn't delay samples, and a download doesn't delay changes."""
+    Five tasks watch the changes, sample the cluster's position, take snapshots, upload, and write
+    the index. They are independent: a slow target doesn't delay samples, and a download doesn't
+    delay changes."""
 
     _origin: Origin
     _recording: Recording
@@ -108,7 +110,7 @@ class SeriesWriter:
             await self._write_first_head(place.parent)
             self._spawn(self._watch)
             self._spawn(self._snapshot_regularly)
-            await self._upload_until_end(stopping)
+            await self._upload_and_index(stopping)
         finally:
             self._recording.end("it was stopped")
             await self._wait(lambda: not self._is_storing_snapshot, self._policy.stop_seconds)
@@ -402,6 +404,18 @@ class SeriesWriter:
         log.info("stored a snapshot of revision %d", snapshot.revision)
 
     # Uploads
+
+    async def _upload_and_index(self, stopping: threading.Event) -> None:
+        indexer = Indexer(
+            self._source, self._target, self._origin, lambda: self._head, self._confirm_cluster
+        )
+        indexing = asyncio.create_task(indexer.run(self._policy.index_seconds))
+        self._tasks.append(indexing)
+        await self._upload_until_end(stopping)
+        indexing.cancel()
+        if not self._has_ended:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(indexer.finish(), self._policy.stop_seconds)
 
     async def _upload_until_end(self, stopping: threading.Event) -> None:
         """Upload changes until the series has ended and is stored, or `stopping` is set."""

@@ -2,6 +2,7 @@
 
 - Snapshots, which are checked after the download.
 - Changes, from a watch of all keys.
+- The authors of the changes, from every member.
 - *Samples*: readings of the cluster's revision, Raft position and auth revision. The backup uses
   them to timestamp the changes, and to notice that the cluster was restored.
 """
@@ -14,14 +15,17 @@ import os
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import BinaryIO
 
+from kvserver.admin.fan_out import EndpointResult, fan_out
+from kvserver.admin.history.changes_service import read_authors
 from kvserver.backup import format, users
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import StoredSnapshot
+from kvserver.backup.index import Authors
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.threads import in_thread
 from kvserver.client import CallFailed, Client, Compacted
@@ -34,9 +38,9 @@ from kvserver.client.watch_stream import (
     cancellation_error,
     refuse_proxy,
 )
-from kvserver.errors import BackupError
+from kvserver.errors import BackupError, Code
 from kvserver.platform.clock import Clock, SystemClock
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import changes_pb2, kv_pb2, rpc_pb2
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
@@ -51,6 +55,8 @@ PREPARED_BYTES_PER_SECOND_MIN = 1_000_000
 """The slowest expected rate at which a member prepares a snapshot. It extends the timeout of the
 first chunk, because Keydeck first reads its whole database."""
 HASH_SECONDS = 120.0
+STATUS_SECONDS = 2.0
+AUTHORS_SECONDS = 10.0
 
 
 class Source:
@@ -76,6 +82,69 @@ class Source:
 
     def member_ids(self) -> set[int]:
         return {member.ID for member in self._client.list_members().members}
+
+    def authors(self, revisions: range) -> Authors:
+        """Ask all members who wrote `revisions`. Only the member that received a write knows the
+        client's address."""
+        names, endpoints = self._responding_members()
+        failed: set[str] = set()
+        etcd_members: set[str] = set()
+
+        def ask(request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
+            results = fan_out(
+                self._client,
+                endpoints.values(),
+                lambda stubs: stubs.changes.Authors,
+                request,
+                AUTHORS_SECONDS,
+            )
+            for name, result in zip(endpoints, results, strict=True):
+                if result.failure:
+                    is_etcd = result.failure.code is Code.UNIMPLEMENTED
+                    (etcd_members if is_etcd else failed).add(name)
+            return results
+
+        found = {}
+        with suppress(CallFailed):  # `ask` has noted the reason
+            found = read_authors(ask, revisions)
+        answered = frozenset(endpoints.keys() - failed)
+        return Authors(found, answered, frozenset(names - answered), frozenset(etcd_members))
+
+    def _responding_members(self) -> tuple[set[str], dict[str, Endpoint]]:
+        """Return the names of the voters, and an endpoint for each that responds.
+
+        An advertised URL such as localhost:2379 may lead to another cluster. So a response must
+        have this cluster's ID, and the URL of a single member isn't used: with default flags, all
+        such clusters have the same ID."""
+        client = self._client
+        listed = client.list_members(serializable=True)
+        names = {
+            member.ID: member.name or f"{member.ID:x}"
+            for member in listed.members
+            if not member.isLearner
+        }
+        endpoints = list(client.config.endpoints)
+        needs_tls = all(endpoint.is_tls for endpoint in endpoints)  # the calls carry a token
+        if len(listed.members) > 1:
+            for url in (url for member in listed.members for url in member.clientURLs):
+                with suppress(ValueError):
+                    if (endpoint := Endpoint.parse(url)).is_tls or not needs_tls:
+                        endpoints.append(endpoint)
+        request = rpc_pb2.StatusRequest()
+        results = fan_out(
+            client,
+            dict.fromkeys(endpoints),
+            lambda stubs: stubs.maintenance.Status,
+            request,
+            STATUS_SECONDS,
+        )
+        headers = {one.endpoint: one.response.header for one in results if one.response}
+        # Advertised URLs come last and win, because a configured endpoint may be a load balancer.
+        return set(names.values()), {
+            names[header.member_id]: endpoint
+            for endpoint, header in headers.items()
+            if header.cluster_id == listed.header.cluster_id and header.member_id in names
+        }
 
     def get_lease(self, lease: int) -> rpc_pb2.LeaseTimeToLiveResponse:
         return self._client.get_lease(lease)

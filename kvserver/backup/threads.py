@@ -1,16 +1,21 @@
-"""Lets a backup's event loop run blocking calls in threads, and wait for conditions."""
+"""Runs a backup's blocking calls in threads, and lets its event loop wait for conditions."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
+from itertools import accumulate
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Item = TypeVar("Item")
+
+PARALLEL_DOWNLOADS_MAX = 32
+PARALLEL_DOWNLOAD_BYTES_MAX = 16 * 1024 * 1024
 
 
 class _DaemonThreads(Executor):
@@ -37,6 +42,24 @@ async def in_thread(function: Callable[P, T], *arguments: P.args, **options: P.k
     """Call a blocking function in a new thread. Cancelling the task doesn't stop the thread."""
     call = partial(function, *arguments, **options)
     return await asyncio.get_running_loop().run_in_executor(_DaemonThreads(), call)
+
+
+def read_ahead(
+    download: Callable[[Item], T],
+    items: Sequence[Item],
+    size_bytes: Callable[[Item], int] = lambda _: 0,
+) -> Iterator[T]:
+    """Yield the download of each item, in order. Several run in parallel, because most objects are
+    small and an object store has a high latency. There are few at first, in case the caller stops
+    early."""
+    position = 0
+    with ThreadPoolExecutor(PARALLEL_DOWNLOADS_MAX) as pool:
+        while position < len(items):
+            group = items[position : position + min(position + 2, PARALLEL_DOWNLOADS_MAX)]
+            totals = accumulate(map(size_bytes, group))
+            count = max(1, sum(total <= PARALLEL_DOWNLOAD_BYTES_MAX for total in totals))
+            yield from pool.map(download, group[:count])
+            position += count
 
 
 async def wait_until(condition: Callable[[], object], seconds: float, poll_seconds: float) -> bool:

@@ -2,7 +2,7 @@
 
 - `listed_problems` finds missing and truncated objects in the listings.
 - `verify` restores one state (a `Moment`) to a temporary directory.
-- `find_problems` reads all snapshots, changes and users.
+- `find_problems` reads all snapshots, changes, users and the index.
 
 The terms are defined in `__init__.py`."""
 
@@ -19,6 +19,7 @@ from kvserver.backup.catalog import Catalog, Moment, Period
 from kvserver.backup.errors import Damaged
 from kvserver.backup.restore import Restored, copies_around, read_records, snapshot_file
 from kvserver.backup.target import Target, temporary_space
+from kvserver.backup.threads import read_ahead
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.restore import NEW_LOG_BYTES, NewCluster, restore, restored_bytes
 from kvserver.storage.datadir import DataDir
@@ -107,6 +108,18 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
     """Read all objects, and yield a sentence for each problem. Also check that each snapshot and
     its changes lead to the keys of the next snapshot. Raises `BackupError` if the check itself
     fails, for example because the target is unavailable."""
+    target = catalog.target
+
+    def check_index(file: format.IndexFile) -> str:
+        try:
+            format.download_index(target, file)
+        except Damaged as error:
+            return (
+                f"{error}. A restore doesn't need this file, which holds authors: delete it, and "
+                "restart the backup"
+            )
+        return ""
+
     yield from listed_problems(catalog)
     for series in catalog.series.values():
         for file in format.list_users(catalog.target, series.name):
@@ -114,6 +127,8 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
                 format.read_users(catalog.target, file)
             except Damaged as error:
                 yield str(error)
+        files = list(format.list_index(target, series.name))
+        yield from filter(None, read_ahead(check_index, files))
     yield from dict.fromkeys(text for period in catalog.periods for text in _problems(period))
 
 

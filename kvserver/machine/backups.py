@@ -43,7 +43,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 T = TypeVar("T")
 BACKUP_FOLDERS = {
     *("init", "snapshots", "heads", "changes", "compactions", "users", "losses", "timelines"),
-    "lost+found",
+    *("index", "lost+found"),
 }
 SILENCE_SECONDS = 10.0
 """How long a backup may store nothing before it counts as stopped. A running backup stores its

@@ -10,12 +10,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO
 
 from kvserver.backup import Damaged, StoredSnapshot, TargetError
+from kvserver.backup.index import Authors
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.source import describe
 from kvserver.backup.users import AuthVersion, Users
 from kvserver.client import CallFailed
 from kvserver.errors import Code
-from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
+from kvserver.proto import auth_pb2, changes_pb2, kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend.tables import CONSISTENT_INDEX, SCHEDULED_COMPACT_REVISION
 from kvserver.storage.mvcc.revision import revision_key, tombstone_key
 from tests.backup.helpers import image_of
@@ -182,6 +183,19 @@ class FakeCluster:
     def member_ids(self) -> set[int]:
         self.check()
         return set(self.members)
+
+    def authors(self, revisions: range) -> Authors:
+        """A change's author is named like the value that it wrote."""
+        self.check()
+        events = self.data.events[revisions.start - 2 : revisions.stop - 2]
+        return Authors(
+            {
+                kv.mod_revision: changes_pb2.Author(
+                    revision=kv.mod_revision, user=kv.value.decode(), request="Txn"
+                )
+                for kv in (event.kv for event in events)
+            }
+        )
 
     def get_lease(self, lease: int) -> rpc_pb2.LeaseTimeToLiveResponse:
         self.check("leases")

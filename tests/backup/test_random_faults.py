@@ -13,6 +13,7 @@ import pytest
 
 from kvserver.backup import (
     Catalog,
+    ChangeLog,
     ForeignBackup,
     Moment,
     NotRestorable,
@@ -40,7 +41,7 @@ from tests.backup.helpers import newest_in, restored_ttls, restored_users
 from tests.support.tiers import sampled
 
 ALL = prefix_range(b"")
-POLICY = Policy(snapshot_seconds=100, retention=Retention(), check_seconds=10)
+POLICY = Policy(index_seconds=5, snapshot_seconds=100, retention=Retention(), check_seconds=10)
 SETTLE_SECONDS = 30
 """Without faults, this is enough for every retry."""
 LATE_SECONDS_MAX = POLICY.unobserved_seconds_max + 2
@@ -205,6 +206,16 @@ def check_time(world: World, catalog: Catalog, time: float) -> bool:
     return True
 
 
+def check_authors(catalog: Catalog) -> int:
+    """Check that no change has the author of another one. Return how many have an author."""
+    log = ChangeLog(catalog.periods)
+    entries = [entry for span in log.spans(ALL) for entry in span.entries if entry.author.user]
+    values = {position: kv for part in log.values(entries) for position, kv in part.items()}
+    for entry in entries:
+        assert entry.author.user == values[entry.key, entry.revision].value.decode()
+    return len(entries)
+
+
 @pytest.mark.parametrize("seed", sampled(range(12), 3))
 def test_random_faults_lose_no_stored_state_and_give_no_wrong_one(world: World, seed: int) -> None:
     rng = world.loop.rng
@@ -234,10 +245,44 @@ def test_random_faults_lose_no_stored_state_and_give_no_wrong_one(world: World, 
     assert all(state in kept for state in [*last_states, world.cluster.data.kvs])
     times = [time + rng.uniform(-1, 3) for time, _ in rng.sample(world.cluster.past, 10)]
     assert sum(check_time(world, catalog, time) for time in [*times, catalog.newest().end]) > 0
+    assert sum(check_authors(catalog.of_timeline(number)) for number in timelines) > 0
     if not has_breaks:
         assert len(timelines) == 1 and list(find_problems(catalog)) == []
         for _, data in world.cluster.past:
             assert read_keys(catalog.find(revision=data.revision), ALL) == data.kvs
+
+
+def test_members_that_hang_on_authors_do_not_delay_the_changes(world: World, monkeypatch) -> None:
+    async def hanging(function, *arguments):
+        if function == world.cluster.authors:
+            await asyncio.sleep(1000)
+        return await in_thread(function, *arguments)
+
+    monkeypatch.setattr("kvserver.backup.indexer.in_thread", hanging)
+    for _ in range(3):
+        world.cluster.put(b"k")
+        world.settle()
+    world.stop()
+    assert world.newest().revision == world.cluster.data.revision
+
+
+def test_authors_of_a_restored_cluster_are_not_stored_for_the_old_changes(world: World) -> None:
+    """The restore happens while the members are asked, so no sample has shown it yet."""
+    cluster = world.cluster
+    before = cluster.data
+    read_authors = cluster.authors
+
+    def restore_and_read(revisions: range):
+        cluster.authors = read_authors
+        cluster.restore(before)
+        cluster.put(b"k")
+        return read_authors(revisions)
+
+    cluster.authors = restore_and_read
+    cluster.put(b"k")
+    world.settle()
+    assert cluster.starts == 1
+    check_authors(world.catalog().of_timeline(1))
 
 
 def test_unavailable_target_loses_no_time_and_no_password(world: World) -> None:

@@ -115,6 +115,16 @@ def first_revision_since(members: Connection, moment: datetime) -> int:
     return around.unknown.start
 
 
+def last_revision_before(members: Connection, moment: datetime) -> int:
+    """Return the last revision that may have been written before `moment`."""
+    around = _changes_around(members, moment)
+    if around.unknown:
+        _print_note(
+            f"Warning: {_describe_missing_times(around.unknown)}, so newer changes may be included"
+        )
+    return around.latest
+
+
 def parse_moment(text: str, *, is_since: bool = False) -> datetime:
     """Parse the value of `--at` or `--since`, such as `17:00`. Raises `CommandFailed` if it isn't a
     valid time."""

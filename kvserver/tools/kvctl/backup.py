@@ -62,6 +62,14 @@ AT_OPTION = click.option(
     callback=refuse_empty,
     help=f"use the state at this time, such as {EXAMPLES}",
 )
+BACKUP_OPTION = click.option(
+    "--backup",
+    "backup_url",
+    default="",
+    callback=refuse_empty,
+    metavar="URL",
+    help="read from this continuous backup",
+)
 TIMELINE_OPTION = click.option(
     "--timeline",
     type=UNSIGNED,
@@ -77,12 +85,8 @@ backup = CtlGroup(
 
 
 def backup_options(command: F) -> F:
-    """Add the options that make a command read from a backup."""
-    text = "read from this continuous backup"
-    url = click.option(
-        "--backup", "backup_url", default="", callback=refuse_empty, metavar="URL", help=text
-    )
-    return url(AT_OPTION(TIMELINE_OPTION(command)))
+    """Add the options that make a command read a state from a backup."""
+    return BACKUP_OPTION(AT_OPTION(TIMELINE_OPTION(command)))
 
 
 def check_backup_options(url: str, timeline: int) -> None:

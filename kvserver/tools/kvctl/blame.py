@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import datetime
+from typing import Any, NamedTuple
 
 import click
 
@@ -11,9 +15,21 @@ from kvserver.platform.clock import utc
 from kvserver.platform.times import format_time
 from kvserver.proto import changes_pb2, kv_pb2
 from kvserver.tools.cli.arguments import UNSIGNED, Switch, bad_arguments
+from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import aligned
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.authors import authors_of, first_revision_since, parse_moment
+from kvserver.tools.kvctl.authors import (
+    authors_of,
+    first_revision_since,
+    last_revision_before,
+    parse_moment,
+)
+from kvserver.tools.kvctl.backup import (
+    BACKUP_OPTION,
+    TIMELINE_OPTION,
+    check_backup_options,
+    refuse_empty,
+)
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
@@ -21,7 +37,7 @@ from kvserver.tools.kvctl.connection import (
     ctl_command,
 )
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.past_changes import ALL_OPTION, PastChanges
+from kvserver.tools.kvctl.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 
 
 @ctl_command(
@@ -32,55 +48,94 @@ from kvserver.tools.kvctl.past_changes import ALL_OPTION, PastChanges
 @Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
 @ALL_OPTION
-def blame(
-    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
-) -> None:
+@BACKUP_OPTION
+@TIMELINE_OPTION
+def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, **options: Any) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("blame needs one key, and optionally the end of a range")
-    _print_changes(settings, arguments, is_prefix=prefix, limit=limit, is_all=is_all)
+    _print_changes(settings, Query(*key_range(arguments, is_prefix=prefix), **options))
 
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
 @click.option("--since", default="", help="only changes since this time, such as 1h or 17:00")
+@click.option("--until", default="", callback=refuse_empty, help="only changes before this time")
 @click.option("--limit", type=UNSIGNED, default=50, help="the maximum number of changes")
 @ALL_OPTION
-def log(settings: CtlSettings, prefix: str, since: str, limit: int, is_all: bool) -> None:
-    moment = parse_moment(since, is_since=True) if since else None
-    _print_changes(settings, (prefix,), is_prefix=True, limit=limit, is_all=is_all, since=moment)
+@BACKUP_OPTION
+@TIMELINE_OPTION
+def log(settings: CtlSettings, prefix: str, since: str, until: str, **options: Any) -> None:
+    start = parse_moment(since, is_since=True) if since else None
+    end = parse_moment(until, is_since=True) if until else None
+    if start and end and end <= start:
+        bad_arguments("--until must be later than --since")
+    keys = key_range((prefix,), is_prefix=True)
+    _print_changes(settings, Query(*keys, since=start, until=end, **options))
 
 
-def _print_changes(
-    settings: CtlSettings,
-    arguments: tuple[str, ...],
-    *,
-    is_prefix: bool,
-    limit: int,
-    is_all: bool,
-    since: datetime | None = None,
-) -> None:
-    """Print who changed the key or range in `arguments`, newest change first. A `limit` of 0 means
-    no limit. `is_all` is the `--all` flag."""
+@dataclass(frozen=True, slots=True)
+class Query:
+    """The keys and the options of a command. A `limit` of 0 means no limit."""
+
+    key: bytes
+    range_end: bytes
+    limit: int
+    is_all: bool
+    backup_url: str
+    timeline: int
+    since: datetime | None = None
+    until: datetime | None = None
+
+
+class Found(NamedTuple):
+    """Changes, newest first, and a note that says which older ones weren't read."""
+
+    events: list[kv_pb2.Event]
+    authors: Mapping[int, changes_pb2.Author]
+    note: str = ""
+
+
+def _print_changes(settings: CtlSettings, query: Query) -> None:
+    check_backup_options(query.backup_url, query.timeline)
+    output = Output(settings.write_out)
+    # Read one extra event to find out whether there are older changes.
+    limit = query.limit + 1 if query.limit else 0
+    found = _in_backup(query, limit) if query.backup_url else _in_cluster(settings, query, limit)
+    events = found.events[: query.limit or None]
+    data = [_change_row(event, found.authors.get(event.kv.mod_revision)) for event in events]
+    output.show(_format_rows(data), data=data)
+    if len(found.events) > len(events):
+        print("Older changes exist; raise --limit to see them", file=sys.stderr)
+    elif found.note:
+        print(found.note, file=sys.stderr)
+
+
+def _in_cluster(settings: CtlSettings, query: Query, limit: int) -> Found:
     connection = Connection(settings)
     members = connect_to_all_members(settings)
-    start = 1 if is_all else 0  # with 0, `PastChanges` decides how far back to read
-    if since:
-        start = first_revision_since(members, since)
-    # Read one extra event to find out whether there are older changes.
-    read_limit = limit + 1 if limit > 0 else 0
-    key, range_end = key_range(arguments, is_prefix=is_prefix)
-    past = PastChanges(connection.client, key, range_end, replay_from=start)
-    events_read = past.read(read_limit)
-    events = events_read[:limit] if limit > 0 else events_read
+    start = 1 if query.is_all else 0  # with 0, `PastChanges` decides how far back to read
+    if query.since:
+        start = first_revision_since(members, query.since)
+    until = last_revision_before(members, query.until) if query.until else 0
+    past = PastChanges(connection.client, query.key, query.range_end, start, until)
+    events = past.read(limit)
     authors = authors_of(members, [event.kv.mod_revision for event in events])
-    data = [_change_row(event, authors.get(event.kv.mod_revision)) for event in events]
-    connection.output.show(_format_rows(data), data=data)
-    if len(events_read) > len(events):
-        print("Older changes exist; raise --limit to see them", file=sys.stderr)
-    elif past.unread:
-        print(past.unread_note.capitalize(), file=sys.stderr)
+    note = ""
+    if past.unread:
+        note = past.unread_note.capitalize()
     elif past.compacted and past.compacted >= start:
-        print(f"The changes up to revision {past.compacted} are compacted", file=sys.stderr)
+        note = f"The changes up to revision {past.compacted} are compacted; {BACKUP_ADVICE}"
+    return Found(events, authors, note)
+
+
+def _in_backup(query: Query, limit: int) -> Found:
+    from kvserver.backup.change_log import Times
+    from kvserver.tools.kvctl.backup_changes import BackupChanges
+
+    since = query.since.timestamp() if query.since else -math.inf
+    until = query.until.timestamp() if query.until else math.inf
+    stored = BackupChanges(query.backup_url, query.timeline, query.key, query.range_end)
+    return Found(*stored.authored(limit, Times(since, until)))
 
 
 def _change_row(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:

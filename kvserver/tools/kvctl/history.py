@@ -42,10 +42,16 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.authors import revision_at
-from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
+from kvserver.tools.kvctl.backup import (
+    BACKUP_OPTION,
+    TIMELINE_OPTION,
+    backup_options,
+    check_backup_options,
+    keys_in_backup,
+)
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.past_changes import ALL_OPTION, PastChanges
+from kvserver.tools.kvctl.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
     all_keys,
@@ -78,22 +84,42 @@ def _rare_garbage_collection() -> Iterator[None]:
 @Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
 @ALL_OPTION
+@BACKUP_OPTION
+@TIMELINE_OPTION
 @_rare_garbage_collection()
 def history(
-    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    prefix: bool,
+    limit: int,
+    is_all: bool,
+    backup_url: str,
+    timeline: int,
 ) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("history needs one key, and optionally the end of a range")
-    connection = Connection(settings)
+    check_backup_options(backup_url, timeline)
     key, range_end = key_range(arguments, is_prefix=prefix)
-    past = PastChanges(connection.client, key, range_end, replay_from=1 if is_all else 0)
-    events = past.read(limit)
-    is_at_limit = limit > 0 and len(events) == limit
-    is_at_end = not past.unread and not is_at_limit
-    data = list(map(_event_data, events)) if connection.output.format == "json" else None
-    connection.output.show(_history_lines(events, past.compacted if is_at_end else 0), data=data)
-    if past.unread:
-        click.echo(past.unread_note.capitalize(), err=True)
+    output = Output(settings.write_out)
+    compacted = 0
+    note = ""
+    if backup_url:
+        from kvserver.tools.kvctl.backup_changes import BackupChanges
+
+        events = BackupChanges(backup_url, timeline, key, range_end).events(limit)
+    else:
+        past = PastChanges(Connection(settings).client, key, range_end, 1 if is_all else 0)
+        events = past.read(limit)
+        is_at_limit = limit > 0 and len(events) == limit
+        if past.unread:
+            note = past.unread_note.capitalize()
+        elif past.compacted and not is_at_limit:
+            compacted = past.compacted
+            note = f"The changes up to revision {compacted} are compacted; {BACKUP_ADVICE}"
+    data = list(map(_event_data, events)) if output.format == "json" else None
+    output.show(_history_lines(events, compacted), data=data)
+    if note:
+        click.echo(note, err=True)
 
 
 def _event_data(event: kv_pb2.Event) -> dict[str, object]:
@@ -297,13 +323,15 @@ def _readable(value: bytes) -> bytes:
 @ctl_command(
     "undelete",
     arguments="<key>",
-    help="Store deleted keys again with their last value. Works until the deletion is compacted.",
+    help="Store deleted keys again with their last value. After a compaction, add --backup.",
 )
 @Switch.option("--prefix", help="all deleted keys with this prefix")
 @click.option(
     "--since-rev", type=UNSIGNED, default=0, help="only keys deleted at this revision or later"
 )
 @ALL_OPTION
+@BACKUP_OPTION
+@TIMELINE_OPTION
 @LEASED_OPTION
 @Switch.option("--yes", "-y", help="don't ask for confirmation")
 def undelete(
@@ -312,31 +340,44 @@ def undelete(
     prefix: bool,
     since_rev: int,
     is_all: bool,
+    backup_url: str,
+    timeline: int,
     leased: Leased,
     yes: bool,
 ) -> None:
     expect_count(arguments, 1, "undelete needs one key")
+    check_backup_options(backup_url, timeline)
     connection = Connection(settings)
     key, range_end = key_range(arguments, is_prefix=prefix)
     default_start = 1 if is_all else 0
     past = PastChanges(connection.client, key, range_end, since_rev or default_start)
     deletions = past.read(0 if prefix else 1, deletions_only=True)
+    searched_from = max(since_rev, 1)  # the cluster must have the revisions from here on
+    if backup_url:
+        from kvserver.tools.kvctl.backup_changes import BackupChanges
+
+        stored = BackupChanges(backup_url, timeline, key, range_end)
+        searched_from = max(since_rev, stored.last_revision + 1)
+        # A deletion after the end of the backup has a newer value.
+        deletions = [event for event in deletions if event.kv.mod_revision >= searched_from]
+        deletions += stored.last_deletions(since_rev)
     last_deletions = {event.kv.key: event for event in reversed(deletions)}
     for kv in connection.client.range(key, range_end, keys_only=True).kvs:
         last_deletions.pop(kv.key, None)
-    restorable = [event for event in last_deletions.values() if event.HasField("prev_kv")]
+    restorable = [event for _, event in sorted(last_deletions.items()) if event.HasField("prev_kv")]
     unsearched_note = ""
-    if past.unread:
+    if past.unread >= searched_from:
         unsearched_note = past.unread_note
-    elif past.compacted >= max(since_rev, 1):
-        unsearched_note = f"deletions up to revision {past.compacted} are compacted"
+    elif past.compacted >= searched_from:
+        advice = "the backup ends before that" if backup_url else BACKUP_ADVICE
+        unsearched_note = f"deletions up to revision {past.compacted} are compacted; {advice}"
     if not restorable:
         raise CommandFailed(
             f"no deleted key found; {unsearched_note}"
             if unsearched_note
             else "no deleted key found"
         )
-    if prefix and unsearched_note:
+    if (prefix or backup_url) and unsearched_note:
         click.echo(f"Warning: {unsearched_note}", err=True)
     # The 0 is the current mod revision of a deleted key.
     old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in restorable)
@@ -345,6 +386,8 @@ def undelete(
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
     revisions = {last_deletions[change.key].kv.mod_revision for change in changes}
     export_advice = _export_advice(arguments[0], revisions, leased)
+    if backup_url and max(revisions) < searched_from:
+        export_advice = "The backup keeps the deleted values. Free up space, and run undelete again"
     _require_room(connection, changes, export_advice)
     for change in changes:
         print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")

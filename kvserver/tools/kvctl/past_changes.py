@@ -25,19 +25,24 @@ REPLAY_SECONDS = 600.0
 ALL_OPTION = Switch.option(
     "--all", "is_all", help="on etcd, also search old revisions, which can delay writes"
 )
+BACKUP_ADVICE = "to look further back, add --backup with the URL of a continuous backup"
 
 
 class PastChanges:
     """Reads the past changes of a key or a range.
 
     `replay_from` is the oldest revision to replay; with 0, `ReplayLimit` decides how far back to
-    go. The attribute `compacted` is the revision up to which the cluster's history is compacted."""
+    go. `until` is the newest revision to read, or 0 for the current one. The attribute `compacted`
+    is the revision up to which the cluster's history is compacted."""
 
-    def __init__(self, client: Client, key: bytes, range_end: bytes, replay_from: int) -> None:
+    def __init__(
+        self, client: Client, key: bytes, range_end: bytes, replay_from: int, until: int = 0
+    ) -> None:
         self._client = client
         self._key = key
         self._range_end = range_end
         self._newest = client.revision(key, range_end)
+        self._until = min(until or self._newest, self._newest)
         self.compacted = compact_revision(client, key, self._newest, REPLAY_SECONDS)
         self._replay_from = replay_from
         self._limit = ReplayLimit()
@@ -71,7 +76,7 @@ class PastChanges:
         history = KeyHistory(
             self._client,
             self._key,
-            until=self._newest,
+            until=self._until,
             compacted=self.compacted,
             replay_from=self._replay_start,
             seconds=REPLAY_SECONDS,
@@ -90,15 +95,17 @@ class PastChanges:
 
         replay = partial(self._replay, has_prev=deletions_only)
         oldest = max(self.compacted + 1, 2)  # the first write has revision 2
-        first = max(self._replay_start(self._newest), oldest)
+        if self._until < oldest:
+            return
+        first = max(self._replay_start(self._until), oldest)
         if limit:
-            for window in replay_backwards(replay, collect, first=first, last=self._newest):
+            for window in replay_backwards(replay, collect, first=first, last=self._until):
                 yield from window.entries
-        else:  # all events are needed, so one replay is cheaper than several short ones
-            _, events = collect(first, replay(first, self._newest))
+        elif first <= self._until:  # for all events, one replay is cheaper than several short ones
+            _, events = collect(first, replay(first, self._until))
             yield from events
         if first > oldest and not self._replay_from:
-            self.unread = first - 1
+            self.unread = min(first - 1, self._until)
 
     def _replay(self, start: int, until: int, *, has_prev: bool) -> Iterator[kv_pb2.Event]:
         replay = Replay(

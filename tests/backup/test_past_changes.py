@@ -1,0 +1,230 @@
+"""`kvctl log`, `blame`, `history` and `undelete` with --backup, against real members."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvserver.backup import open_target
+from kvserver.client import Client, Delete, Put
+from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import (
+    ETCD,
+    KEYDECK,
+    KEYDECK_COMMAND,
+    ServerProcess,
+    program,
+    wait_until,
+)
+from tests.tools.cli.calling import Result, call
+
+KEYS = [b"/a/1", b"/a/10", b'/a/"\n', b"/a/\xff", b"/b/\xc3\xa4", b"/b/password", b"c"]
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[ServerProcess]:
+    with running_cluster(KEYDECK, tmp_path) as [one]:
+        yield one
+
+
+@pytest.fixture
+def client(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", server.client_url)
+    monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "60s")
+    with client_of(server) as client:
+        yield client
+
+
+@pytest.fixture
+def url(tmp_path: Path) -> str:
+    return str(tmp_path / "backup")
+
+
+def done(*arguments: str) -> Result:
+    result = call(*arguments)
+    assert result.code == 0, result
+    return result
+
+
+def logged(url: str, *arguments: str) -> list[dict]:
+    return json.loads(done("log", "--limit=0", "-w=json", f"--backup={url}", *arguments).out)
+
+
+def write_randomly(client: Client, rng: random.Random, count: int) -> None:
+    for _ in range(count):
+        first, second = rng.sample(KEYS, 2)
+        value = json.dumps({"size": rng.randrange(4), "token": rng.random()})
+        match rng.randrange(8):
+            case 0:
+                client.delete(first)
+            case 1:
+                client.delete(first[:2], prefix=True)
+            case 2:
+                client.txn([], [Put(first, value), rng.choice([Put(second, ""), Delete(second)])])
+            case _:
+                client.put(first, value)
+        time.sleep(rng.random() / 25)  # spreads the writes over several files and seconds
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_backup_prints_what_the_cluster_printed_before_the_compaction(
+    server: ServerProcess, client: Client, url: str, seed: int
+) -> None:
+    rng = random.Random(seed)
+    with backing_up(client, open_target(url), index_seconds=0.5):
+        write_randomly(client, rng, 50)
+    write_randomly(client, rng, 20)  # the next runner catches up with these
+    with backing_up(client, open_target(url), index_seconds=0.5):
+        write_randomly(client, rng, 50)
+    times = sorted({row["time"] for row in logged(url)})
+    since, until = sorted(rng.sample(times, 2))
+    queries = [
+        ["log"],
+        ["log", "--limit=0", "--prefix=/a/", "-w=json"],
+        ["log", "--limit=0", f"--since={since}"],
+        ["log", "--limit=7", f"--until={until}"],
+        ["log", "--limit=0", f"--since={since}", f"--until={until}"],
+        ["log", "--until=2026-01-01"],
+        ["history", "", "--prefix", "-w=json"],
+        ["history", "/a/1", "/b/p", "--limit=9"],
+        ["blame", "/b/", "--prefix", "--limit=3"],
+        *([name, key] for name in ("blame", "history") for key in ("/a/1", '/a/"\n', "/b/ä")),
+        ["history", "/b/password"],
+    ]
+    expected = [done(*query).out for query in queries]
+    assert sum(map(bool, expected)) == len(queries) - 1
+    client.compact(client.revision())
+    assert "add --backup" in done("log").err and "add --backup" in done("history", "c").err
+    server.kill()
+    for query, text in zip(queries, expected, strict=True):
+        assert done(*query, f"--backup={url}").out == text, query
+
+
+def test_undelete_restores_from_the_backup_what_it_would_have_from_the_cluster(
+    client: Client, url: str
+) -> None:
+    client.put("/a/only-in-the-snapshot", "old")
+    with backing_up(client, open_target(url), index_seconds=0.3):
+        write_randomly(client, random.Random(1), 30)
+        client.delete("/", prefix=True)
+    preview = call("undelete", "/", "--prefix", stdin=b"n\n").out
+    assert "only-in-the-snapshot" in preview and preview.count("\n") > 3
+    client.put("c", "later")
+    client.compact(client.revision())
+    assert "add --backup" in call("undelete", "/", "--prefix").err
+    assert call("undelete", "/", "--prefix", f"--backup={url}", stdin=b"n\n").out == preview
+    done("undelete", "/a/only-in-the-snapshot", f"--backup={url}")
+    assert [kv.value for kv in client.range("/", "0").kvs] == [b"old"]
+
+
+def test_undelete_prefers_a_deletion_after_the_end_of_the_backup(client: Client, url: str) -> None:
+    with backing_up(client, open_target(url)):
+        client.put("k", "stale")
+        client.delete("k")
+        client.put("again", "stale")
+        client.delete("again")
+        client.put("again", "newer")
+    client.delete("again")
+    client.put("k", "last")
+    client.compact(client.revision())
+    client.delete("k")
+    assert '"last"' in done("undelete", "k", f"--backup={url}").out
+    result = call("undelete", "again", f"--backup={url}")
+    assert result.code == 1 and "the backup ends before that" in result.err
+
+
+def test_version_from_before_the_backup_is_shown_like_one_from_before_a_compaction(
+    client: Client, url: str
+) -> None:
+    client.put("k", "first")
+    client.put("k", "second")
+    with backing_up(client, open_target(url)):
+        client.put("k", "third")
+    result = done("history", "k", f"--backup={url}")
+    assert result.out.splitlines() == done("history", "k").out.splitlines()[:2]
+    assert "changes begin after revision 3" in result.err
+
+
+def test_changes_outlive_their_index_and_the_next_runner_rebuilds_it(
+    client: Client, url: str
+) -> None:
+    with backing_up(client, open_target(url)):
+        client.put("k", "v")
+    [row] = logged(url)
+    shutil.rmtree(Path(url, "index"))
+    result = done("blame", "k", f"--backup={url}")
+    assert result.out.startswith("2 ") and "index doesn't cover it" in result.err
+    with backing_up(client, open_target(url)):
+        wait_until(lambda: logged(url) == [row], SECONDS_MAX, "the author is stored again")
+
+
+def test_expired_lease_is_given_as_the_reason(client: Client, url: str) -> None:
+    with backing_up(client, open_target(url)):
+        client.put("k", "v", lease=client.grant_lease(1).ID)
+        wait_until(lambda: not client.range("k").kvs, SECONDS_MAX, "the lease expires")
+    assert "for 1 revision: a lease expired\n" in done("blame", "k", f"--backup={url}").err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ("log --timeline=1", "--timeline needs --backup"),
+        ("undelete k --timeline=1", "--timeline needs --backup"),
+        ("history k --backup=", "--backup is empty"),
+        ("blame k --backup=/missing", "there is no backup in /missing"),
+        ("log --until=soon", "is not a time"),
+        ("log --since=1h --until=2h", "--until must be later than --since"),
+    ],
+)
+def test_wrong_options_are_refused_without_a_cluster(arguments: str, error: str) -> None:
+    result = call(*arguments.split())
+    assert result.code != 0 and error in result.err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("restarts_backup", [False, True])
+def test_address_is_added_when_the_member_that_received_the_write_returns(
+    tmp_path: Path, url: str, restarts_backup: bool
+) -> None:
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 3) as cluster:
+        leader, [follower, _] = cluster.roles()
+        follower.put(b"before", b"the backup")
+        with client_of(leader.process) as client:
+            with backing_up(client, open_target(url)):
+                follower.put(b"k", b"v")
+                follower.process.terminate()
+            [row] = logged(url)
+            assert (row["request"], row["address"]) == ("Put", "") and row["time"]
+            assert f"{follower.process.name} didn't answer" in done("log", f"--backup={url}").err
+            if restarts_backup:
+                follower.process.start()
+            with backing_up(client, open_target(url), index_seconds=0.2) as runner:
+                client.put("later", "v")
+                wait_restorable(runner)
+                if not restarts_backup:
+                    wait_until(lambda: logged(url)[0]["address"], SECONDS_MAX, "the index goes on")
+                    follower.process.start()
+                wait_until(lambda: logged(url)[1]["address"], SECONDS_MAX, "the address is added")
+    assert "No client" not in done("log", f"--backup={url}").err
+
+
+@pytest.mark.integration
+def test_backup_of_etcd_has_keys_and_times_and_says_why_it_has_no_authors(
+    tmp_path: Path, url: str
+) -> None:
+    with (
+        cluster_of(tmp_path, program(ETCD)) as cluster,
+        client_of(cluster[0].process) as client,
+        backing_up(client, open_target(url)),
+    ):
+        client.put("k", "v")
+    [row] = logged(url, "--since=1h")
+    assert row["time"] and not row["address"]
+    assert "runs etcd, which records no authors" in done("log", f"--backup={url}").err
