@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -95,12 +96,13 @@ def _file_value(flag: Flag, value: Any) -> Any:
         value = value.lower() == "y"
     if isinstance(value, bool):  # a bool would also pass as an int
         has_valid_type = kind is BOOL
+    elif kind is STRINGS and isinstance(value, list):
+        has_valid_type = all(isinstance(item, str | int | float | None) for item in value)
     else:
         has_valid_type = isinstance(value, (str, *kind.file_types))
     if not has_valid_type:
-        raise ConfigError(
-            f"invalid value for {flag.file_key}: expected {kind.name or 'bool'}, got {value!r}"
-        )
+        problem = f"expected {kind.name or 'bool'}, got {reprlib.repr(value)}"
+        raise ConfigError(f"invalid value for {flag.file_key}: {problem}")
     if kind is STRINGS and isinstance(value, list):
         return tuple(str(item) for item in value)
     try:

@@ -65,6 +65,8 @@ def _rotation(config: Config) -> Rotation:
         is_truncated = error.pos >= len(error.doc.rstrip())
         reason = "unexpected end of JSON input" if is_truncated else str(error)
         raise ConfigError(f"improperly formatted log rotation config: {reason}") from None
+    except (ValueError, RecursionError) as error:  # too many digits, or too many brackets
+        raise ConfigError(f"improperly formatted log rotation config: {error}") from None
     if not isinstance(settings, dict):
         _reject_json(settings, "value of type embed.logRotationConfig")
     for name, value in settings.items():

@@ -508,6 +508,11 @@ initial-cluster-token: 22:22
     assert (level, fields) == ("warn", {"key": "peer-transport-security.cipher-suites"})
 
 
+def test_config_file_may_share_settings_through_an_alias(tmp_path: Path) -> None:
+    text = "client-transport-security: &tls {auto-tls: true}\npeer-transport-security: {<<: *tls}"
+    assert from_file(tmp_path, text).peer_auto_tls
+
+
 def test_config_file_may_be_json(tmp_path: Path) -> None:
     path = write(tmp_path, json.dumps({"name": "j", "log-outputs": ["/dev/null"]}))
     assert load(["--config-file", path], {})[0].name == "j"
@@ -533,7 +538,23 @@ def test_compaction_retention_in_a_config_file_may_be_a_number(tmp_path: Path) -
         ("- a list", "a mapping of keys to values is expected"),
         ("name: m1\nname: a: b", "error converting YAML to JSON: yaml: line 2: "),
         ("feature-gates: Nope=true", "unrecognized feature gate: Nope"),
+        ("name: m1\npre-vote: !!bool m", "line 2: cannot decode the value as a !!bool"),
+        ("max-wals: " + "9" * 5000, "cannot decode the value as a !!int"),
+        ("log-outputs: [[stderr]]", "invalid value for log-outputs"),
+        ("name: &a [*a]", "excessive aliasing"),
+        (
+            "a0: &a0 {a: b}"
+            + "".join(f"\na{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}" for n in range(50)),
+            "excessive aliasing",
+        ),
+        ("name: " + "[" * 100_000 + "]" * 100_000, "exceeded maximum nesting depth"),
+        (
+            "enable-log-rotation: true\nlog-outputs: [a.log]\n"
+            f"log-rotation-config-json: '{'[' * 100_000}'",
+            "improperly formatted log rotation config",
+        ),
     ],
+    ids=lambda text: text[:40],
 )
 def test_invalid_config_file_causes_exit_status_1(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, reason: str

@@ -32,6 +32,22 @@ YAML_TEXTS = (
     *("a: !!set {b}", "<<: 1", "a: 0x" + "f" * 5000, "a: !!timestamp x", "a: !!bool x"),
     *("a: !!float ''", "a: 1:2:3.5", "a: *b", "--- 1\n--- 2", 'a: "\\ud800"'),
 )
+YAML_VALUES = (
+    *("~", "!!bool m", "!!int ''", "!!float x", "!!binary 5", "!!timestamp x", "!!set {b}", "!a b"),
+    *("0x" + "f" * 5000, "[0x" + "f" * 5000 + "]", "0o7", "1:2:3", ".inf", ".nan", "2001-13-45"),
+    *(
+        "&a [*a]",
+        "&a {<<: *a}",
+        "*b",
+        "{<<: 1}",
+        "{[a]: b}",
+        "!!int [1]",
+        "!!str {=: a}",
+        "|",
+        ">-",
+    ),
+    *JSON_TEXTS,
+)
 DEPTH_MAX = 4
 
 
@@ -129,6 +145,17 @@ class Choices:
         if isinstance(value, list):
             return "[" + ",".join(self.json(inner, one_in) for inner in value) + "]"
         return json.dumps(value)
+
+    def yaml_value(self) -> str:
+        """Return an odd YAML value in one line. Some expand to billions of items."""
+        if not self.one_in(8):
+            return self.one_of(YAML_VALUES)
+        if self.one_in(8):
+            return "[" * 100_000 + "]" * 100_000
+        form = self.one_of(("[%s]", "{<<: [%s]}"))
+        width, depth = self.one_of(((2, 3), (9, 12), (1, 1200)))
+        levels = (f"&a{n + 1} " + form % ", ".join([f"*a{n}"] * width) for n in range(depth))
+        return f"[&a0 {{a: b}}, {', '.join(levels)}]"
 
     def message(
         self, kind: Descriptor, known: Known, *, is_valid: bool = False, depth: int = 0

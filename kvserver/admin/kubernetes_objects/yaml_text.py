@@ -6,7 +6,6 @@ a boolean for kubectl. So this module adjusts PyYAML's writer and reader."""
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -16,8 +15,6 @@ from kvserver.admin.kubernetes_objects.errors import ObjectError, limited_nestin
 from kvserver.admin.kubernetes_objects.json_text import Json, compact, parse, valid_text
 from kvserver.platform.yaml_values import YamlLoader
 
-VALUES_MAX: Final = 2_000_000
-"""The maximum number of values in a YAML document, because aliases can expand to billions."""
 GO_BOOLEAN_OR_NUMBER: Final = re.compile(
     r"[yn]|[-+]?(0x[\da-f]+|0o[0-7]+|0b[-+]?[01]+|(\.\d+|\d+(\.\d*)?)(e[-+]?\d+)?)", re.IGNORECASE
 )
@@ -62,7 +59,7 @@ def from_yaml(text: str) -> Json:
     or has a value that JSON can't express."""
     # Try JSON first, because PyYAML misreads JSON's tabs, surrogate pairs and U+0085.
     with suppress(ObjectError):
-        return _as_json(parse(text), iter(range(VALUES_MAX)))
+        return _as_json(parse(text))
     try:
         value = yaml.load(text, YamlLoader)
     except yaml.YAMLError as error:
@@ -71,22 +68,19 @@ def from_yaml(text: str) -> Json:
         raise ObjectError(
             f"invalid YAML{where}: {getattr(error, 'problem', None) or error}"
         ) from None
-    except (ValueError, KeyError, IndexError, AttributeError) as error:
-        # PyYAML doesn't check that a scalar fits its tag, as in `!!bool x`.
+    except UnicodeEncodeError as error:
         raise ObjectError(f"invalid YAML: {error}") from None
-    return _as_json(value, iter(range(VALUES_MAX)))
+    return _as_json(value)
 
 
-def _as_json(value: object, budget: Iterator[int]) -> Json:
-    """Convert parsed YAML to JSON types with string keys. `budget` limits the number of values."""
-    if next(budget, None) is None:
-        raise ObjectError(f"the YAML has more than {VALUES_MAX} values")
+def _as_json(value: object) -> Json:
+    """Convert parsed YAML to JSON types with string keys."""
     if isinstance(value, dict):
-        keys = [_as_json(key, budget) for key in value]
+        keys = [_as_json(key) for key in value]
         names = [key if isinstance(key, str) else compact(key) for key in keys]
-        return dict(zip(names, _as_json(list(value.values()), budget), strict=True))
+        return dict(zip(names, _as_json(list(value.values())), strict=True))
     if isinstance(value, list):
-        return [_as_json(item, budget) for item in value]
+        return [_as_json(item) for item in value]
     if isinstance(value, str):
         return valid_text(value)
     if isinstance(value, float | None) or (isinstance(value, int) and abs(value) < 1e308):

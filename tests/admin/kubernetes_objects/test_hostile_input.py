@@ -22,13 +22,11 @@ ALIASES = "a0: &a0 [1]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for 
         "a: !!binary YQ==",
         pytest.param("a: " + "9" * 5000, id="digits"),
         pytest.param("[" * 1000, id="deep"),
+        pytest.param("- " * 100_000, id="deeper than the stack"),
         pytest.param(ALIASES, id="aliases"),
     ],
 )
-def test_yaml_that_json_cannot_express_is_refused(
-    text: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.admin.kubernetes_objects.yaml_text.VALUES_MAX", 10_000)
+def test_yaml_that_json_cannot_express_is_refused(text: str) -> None:
     with pytest.raises(ObjectError):
         from_yaml(text)
 
