@@ -1,5 +1,5 @@
 """Parses, compares, masks and exports values.
 
 `value_diff.py` compares values by the fields that `value_fields.py` parses, and `secret_masks.py`
-finds secrets in the same fields. `change_summary.py` combines both for stored values.
+hides their secrets. `change_summary.py` combines both for stored values.
 """

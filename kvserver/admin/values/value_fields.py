@@ -1,25 +1,21 @@
-"""Parses JSON and YAML into fields, and records the position of each scalar in the text.
+"""Parses YAML into fields for a comparison, and records the position of each scalar in the text.
 
-A "field" is a mapping, a list or a scalar (a string, number, boolean or null). With the positions,
-a secret can be replaced in the text without changing the formatting around it."""
+A "field" is a mapping, a list or a scalar (a string, number, boolean or null). The positions show
+which parts of the text are comments."""
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterator
 from typing import NamedTuple, TypeAlias
 
 import yaml
 
 from kvserver.admin.values import work
-from kvserver.admin.values.value_check import BYTE_ORDER_MARK, YamlReader, begins_like_json, check
+from kvserver.admin.values.value_check import YamlReader, check
 
-JSON_FIELD_WORK = 3
 YAML_FIELD_WORK = 8
-"""The work of parsing one name or value, and of masking or comparing it afterwards."""
+"""The work of parsing one name or value, and of comparing it afterwards."""
 ANCHOR = re.compile(r"&(?P<name>[\w-]+)\s*")
-JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*"|[][{}]|[^][{}\s,:"]+')
 
 
 class Scalar(NamedTuple):
@@ -42,14 +38,7 @@ def parse_fields(text: str) -> Field:
     """Parse a mapping or a list. Raises ValueError for other text, repeated names and collections
     with custom tags. Raises RecursionError if the text is nested too deeply."""
     documents: list[Field] = []
-    if begins_like_json(text):
-        # Don't fall back to YAML. Broken JSON is often valid YAML, so an edit that breaks the JSON
-        # would look like a change of formatting.
-        if check("json", text) is None:
-            work.spend_on_fields(text, JSON_FIELD_WORK)
-            start = 1 if text.startswith(BYTE_ORDER_MARK) else 0
-            documents = _json_items(JSON_TOKEN.finditer(text, start))
-    elif check("yaml", text) is None:
+    if check("yaml", text) is None:
         work.spend_on_fields(text, YAML_FIELD_WORK)
         # Replace a byte order mark, because the parser doesn't count it in the offsets it reports.
         unmarked = re.sub("^\ufeff", "\n", text)
@@ -62,29 +51,6 @@ def parse_fields(text: str) -> Field:
     if all(isinstance(document, Scalar) for document in documents):
         raise ValueError("the text has no fields")
     return documents[0] if len(documents) == 1 else documents
-
-
-def _json_items(tokens: Iterator[re.Match[str]]) -> list[Field]:
-    """Read valid JSON up to the end of the current list or object. For an object, the result has
-    its names and values in turn."""
-    items: list[Field] = []
-    for token in tokens:
-        written = token[0]
-        if written[0] == '"':
-            content = json.loads(written) if "\\" in written else written[1:-1]
-            items.append(Scalar(content, True, *token.span()))
-        elif written in ("]", "}"):
-            break
-        elif written == "[":
-            items.append(_json_items(tokens))
-        elif written == "{":
-            inner = _json_items(tokens)
-            names = map(_name, inner[::2])
-            values = inner[1::2]
-            items.append(dict(zip(names, values, strict=True)))
-        else:
-            items.append(Scalar(written, False, *token.span()))
-    return items
 
 
 def _from_yaml(node: yaml.Node, text: str, seen: set[yaml.Node]) -> Field:

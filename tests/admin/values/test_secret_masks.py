@@ -1,0 +1,173 @@
+"""Masking hides the same secrets however a document is written, and leaves its settings visible."""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import json
+import re
+from random import Random
+
+import pytest
+
+from kvserver.admin.values.secret_masks import MASK, has_secrets, labelled, masked, masked_pair
+from tests.fuzz.choices import Choices
+from tests.fuzz.planted_secrets import planted_secrets
+from tests.fuzz.targets.masking import check
+from tests.support.tiers import sampled
+
+DOTS = MASK.decode()
+HELM_SECRET = """\
+kind: Secret
+metadata:
+  name: {{ .Release.Name }}
+{{- if .Values.on }}
+stringData:
+  «db: hunter2
+{{- range .Values.more }}
+  more: hunter2»
+{{- end }}
+type: Opaque
+---
+kind: ConfigMap
+data:
+  port: "80"
+"""
+
+
+@pytest.mark.parametrize("seed", sampled(range(10), 2))
+def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int) -> None:
+    source = Random(seed)
+    for _ in range(500):
+        check(planted_secrets(Choices(source.randbytes(1000))))
+
+
+@pytest.mark.parametrize(
+    "marked",
+    [
+        "shared: [&db «hunter2»]\ndb: {password: *db}\n",
+        "base: &base\n  db: «hunter2»\nsecrets:\n  <<: *base\n",
+        "a: &name {name: DB_PASSWORD}\nenv:\n- <<: *name\n  value: «hunter2»\n",
+        "name: !Join [a, b]\nsecrets:\n  db: «hunter2»\n  db: «hunter2»\n",
+        "? password\n: «hunter2»\n",
+        '"pass\\x77ord": «hunter2»\n',
+        "kind: Secret\ndata: {name: «hunter2»}\n",
+        "password: «{{ .Values.db | default 'hunter2' }}»\nport: {{ .Values.port }} # x\n{{ a",
+        HELM_SECRET,
+        "[db]\npassword = «a b»\nport = 1\n[secrets]\nshop = «a»\n[log]\nlevel = info\n",
+        "port 6379\nrequirepass «hunter2»\nsave 60\n",
+        "docker run -e TOKEN=«hunter2 \\»\n  --name shop\n",
+        "$db = ['password' => '«hunter2»', 'port' => 1];",
+        'port = 1\npassword = "«never closed\nport = 2»\n',
+        "port = 1\ntokens = «[a,\nport = 2»\n",
+        "A=1\nCONFIG=base64:«cGFzc3dvcmQ9aHVudGVyMg==»\nB=2\n",
+    ],
+)
+def test_only_the_secret_is_masked(marked: str) -> None:
+    value = re.sub("[«»]", "", marked).encode()
+    assert masked(value).decode() == re.sub("«[^»]*»", DOTS, marked)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "{{- if .Values.tls }}\nimagePullSecrets:\n  - name: registry\n{{- end }}\n",
+        "{{- if .Values.tls }}\nvolumes:\n  - secret:\n      secretName: tls\n{{- end }}\n",
+        "{{- if .Values.on }}\nauth:\n  enabled: true\nmax_tokens: {{ .Values.max }}\n{{- end }}\n",
+        "location / {\n  proxy_set_header Authorization $http_authorization;\n  uwsgi_pass a;\n}\n",
+        '[ui]\nprompt = "Password: "\ntitle = "Sign in"\n',
+        'Secret "db" not found\nThe token has expired\nPassword reset\n',
+        "usage: login <password> [options]\n",
+        '{"usage": {"total_tokens": 1234}, "auth": "http://auth:8080", "author": "a1b2c3d4"}',
+        "rules:\n- resources: [secrets]\n  verbs: [get]\n",
+    ],
+)
+def test_text_without_a_secret_is_unchanged(text: str) -> None:
+    assert masked(text.encode()).decode() == text
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "api_keys",
+        "api_keys/0",
+        "tokens/shop",
+        "github_tokens/0",
+        "db_passwords/shop/0",
+        "credentials/shop",
+        "private_keys/0",
+        "password/0",
+        "password/value",
+        "auths/registry/auth",
+    ],
+)
+def test_name_marks_a_secret_both_in_a_document_and_in_a_key(path: str) -> None:
+    document: object = "q7Zr2mXc"
+    for name in reversed(path.split("/")):
+        document = [document] if name.isdigit() else {name: document}
+    assert b"q7Zr2mXc" not in masked(json.dumps(document).encode())
+    assert masked(labelled(f"/app/{path}".encode(), b"q7Zr2mXc")) == MASK
+
+
+@pytest.mark.parametrize("key", [b"/app/env/3/value", b"/app/stringData/db", b"/app/tokens.txt"])
+def test_key_that_may_belong_to_a_split_secret_is_masked(key: bytes) -> None:
+    assert masked(labelled(key, b"q7Zr2mXc")) == MASK
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        (b"/llm/max_tokens", b"unlimited"),
+        (b"/llm/prompt_tokens", b"512\n"),
+        (b"/app/use_token", b"true"),
+        (b"/services/auth", b"10.0.0.7:8080"),
+        (b"/config/auth", b'{"method":"ldap"}'),
+        (b"/config/auth.yaml", b"method: ldap\n"),
+        (b"/app/token/ttl", b"30m"),
+        (b"/app/imagePullSecrets/0/name", b"registry"),
+        (b"/registry/leases/sealed-secrets/leader", b"node-1"),
+    ],
+)
+def test_key_of_an_ordinary_setting_is_not_masked(key: bytes, value: bytes) -> None:
+    assert not has_secrets(labelled(key, value))
+
+
+def test_changed_anchor_is_visible_as_a_changed_secret() -> None:
+    old, new = masked_pair(b"a: &a one\ntoken: *a\n", b"a: &a two\ntoken: *a\n")
+    assert (old, new) == (b"a: &a %b#1\ntoken: *a\n" % MASK, b"a: &a %b#2\ntoken: *a\n" % MASK)
+
+
+def test_secret_in_utf_16_masks_the_whole_value() -> None:
+    assert masked("password: hunter2\n".encode("utf-16")) == MASK
+    assert not has_secrets("port: 5432\n".encode("utf-16"))
+
+
+def test_base64_field_is_found_despite_json_escapes() -> None:
+    encoded = base64.encodebytes(b"???>>>" * 20 + b"\npassword=hunter2").decode()
+    for text in (
+        json.dumps([encoded]).replace("/", "\\/"),
+        json.dumps([encoded]).replace("+", "\\u002B"),
+    ):
+        assert json.loads(masked(text.encode())) == [DOTS + "\n"]
+
+
+def test_gzip_in_a_field_is_masked_unread_only_if_it_grows_enormously() -> None:
+    def document(content: bytes) -> bytes:
+        return b'{"a": "%b"}' % base64.b64encode(gzip.compress(content))
+
+    assert not has_secrets(document(json.dumps([{"port": n} for n in range(5000)]).encode()))
+    assert has_secrets(document(b" " * 1_000_000))
+
+
+def test_aliases_are_followed_without_expanding_them() -> None:
+    levels = "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(60))
+    assert b"hunter2" not in masked(f"a0: &a0 {{a: hunter2}}\n{levels}secrets: *a60".encode())
+
+
+@pytest.mark.parametrize(
+    "unit",
+    [b"{{ token: a\n", b"token> ", b"<token> ", b"[secrets]\n", b"auth=a://", b"kind: Secret\n"],
+)
+def test_repeated_name_is_searched_in_linear_time(unit: bytes) -> None:
+    # Quadratic time would exceed the test's timeout.
+    assert masked(b"pwd=a\n" + unit * 20_000).startswith(b"pwd=" + MASK)
