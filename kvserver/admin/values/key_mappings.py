@@ -14,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from kvserver.admin.values.key_syntax import JsonNumber, KeyFileError, Unquoted
+from kvserver.admin.values.key_syntax import NO_BREAK_SPACE, JsonNumber, KeyFileError, Unquoted
 
 Pairs = tuple[tuple[str, Any], ...]
 JSON_LITERAL = re.compile(r"true|false|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
@@ -56,6 +56,9 @@ def flattened(node: Pairs | list[Any], folder: str = "") -> Iterator[tuple[str, 
                 f"the key {key[:200]!r} is an empty mapping, which can't be split into keys. Write "
                 "the value that your program expects there: for Traefik, that is true"
             )
+        # Text that was copied from a web page can turn a nested `name: value` into one value.
+        if isinstance(item, Unquoted) and item.partition(":")[2].startswith("\u00a0"):
+            raise KeyFileError(f"line {item.line}: {NO_BREAK_SPACE}, or put the text in quotes")
         if isinstance(item, tuple | list):
             yield from flattened(item, key)
         else:

@@ -32,6 +32,7 @@ because a parsed field is many times larger than its text. etcdctl prints up to 
 CONVERSION_ADVICE = "To convert TOML, INI and other formats, see `kvctl guide configuration`"
 JSON_COMMENT = "JSON can't have comments; remove them"
 LARGE_FILE_ADVICE = "use one line for each key, as `kvctl export` does"
+NO_BREAK_SPACE = "A colon is followed by a no-break space (U+00A0); use an ordinary space"
 NOT_JSON = (
     "the file doesn't begin with a JSON object or list. A YAML file needs a name that ends in "
     f".yaml, or `--format yaml` in kvctl. {CONVERSION_ADVICE}"
@@ -160,7 +161,11 @@ def _parse_json(text: str, line: int) -> Any:
             parse_constant=JsonNumber,
         )
     except json.JSONDecodeError as error:
-        problem = JSON_COMMENT if text.startswith(("//", "/*", "#"), error.pos) else error.msg
+        problem = error.msg
+        if text.startswith(("//", "/*", "#"), error.pos):
+            problem = JSON_COMMENT
+        elif text.startswith(("}", "]"), error.pos) and text[: error.pos].rstrip().endswith(","):
+            problem = "JSON doesn't allow a comma after the last item"
         raise KeyFileError(
             f"line {line + error.lineno - 1}: invalid JSON in column {error.colno}: {problem}"
         ) from None
@@ -204,26 +209,19 @@ def yaml_parts(stream: SupportsRead[bytes]) -> Iterator[Part]:
         mark = getattr(error, "problem_mark", None)
         place = f"line {mark.line + 1}: " if mark else ""
         problem = getattr(error, "problem", None) or str(error).splitlines()[0]
-        advice = _yaml_advice(problem, has_tabs=counter.has_tabs)
+        advice = counter.advice(problem)
         raise KeyFileError(f"{place}invalid YAML: {problem}{advice}") from None
-
-
-def _yaml_advice(problem: str, *, has_tabs: bool) -> str:
-    """Explain the errors whose text doesn't name the cause."""
-    if "<document start>" in problem:
-        return NDJSON_ADVICE
-    if "cannot start any token" not in problem:
-        return ""
-    tabs = ". YAML must be indented with spaces, not with tabs" if has_tabs else ""
-    return f"{tabs}. Text that begins with @, ` or % needs quotes"
 
 
 class _LineCounter:
     """Counts the lines of a stream, because the YAML parser reports only the offset of an invalid
-    character. The parser checks each chunk as soon as it has read it."""
+    character. The parser checks each chunk as soon as it has read it.
+
+    Also notes invisible characters, because the parser's errors don't mention them."""
 
     def __init__(self, stream: SupportsRead[bytes]) -> None:
-        self.has_tabs = False
+        self._has_tabs = False
+        self._has_no_break_spaces = False
         self._stream = stream
         self._chunk = b""
         self._chunk_offset = 0
@@ -233,8 +231,18 @@ class _LineCounter:
         self._chunk_offset += len(self._chunk)
         self._chunk_line += self._chunk.count(b"\n")
         self._chunk = self._stream.read(size)
-        self.has_tabs |= b"\t" in self._chunk
+        self._has_tabs |= b"\t" in self._chunk
+        self._has_no_break_spaces |= b":\xc2\xa0" in self._chunk
         return self._chunk
+
+    def advice(self, problem: str) -> str:
+        """Explain an error of the parser whose text doesn't name the cause."""
+        if "<document start>" in problem:
+            return NDJSON_ADVICE
+        if "cannot start any token" in problem:
+            tabs = ". YAML must be indented with spaces, not with tabs" if self._has_tabs else ""
+            return f"{tabs}. Text that begins with @, ` or % needs quotes"
+        return f". {NO_BREAK_SPACE}" if self._has_no_break_spaces else ""
 
     def line_at(self, offset: int) -> int:
         return self._chunk_line + self._chunk.count(b"\n", 0, max(0, offset - self._chunk_offset))

@@ -46,7 +46,8 @@ class Directory:
             if path.name.startswith("."):
                 self.scope.keep(os.fsencode(name))
             elif self._is_excluded(os.fsencode(name)):
-                self.scope.excluded_count += sum(map(Path.is_file, [path, *path.rglob("*")]))
+                below = () if path.is_symlink() else path.rglob("*")
+                self.scope.excluded_count += sum(map(Path.is_file, [path, *below]))
             # A link in a repository must not publish other files of the machine that imports it.
             elif path.is_symlink() and not self._is_own_file(path):
                 raise KeyFileError(f"{name} is a link, but not to a file in this directory")
