@@ -205,22 +205,40 @@ class AuthorFiles:
     def _find_in(self, first_revision: int, revisions: list[int]) -> list[Author]:
         entries = self._read(first_revision)
         recorded_revisions = entries[::2]
-        try:
-            with open(self._path(first_revision, "json"), encoding="utf-8") as file:
-                # A full disk can leave half a line, which no record refers to.
-                authors = [_parse_author(line) for line in file if line.endswith("\n")]
-        except (OSError, ValueError):
-            return []
-        result = []
+        records: dict[int, int] = {}
         for revision in revisions:
             position = bisect_left(recorded_revisions, revision)
             if position < len(recorded_revisions) and recorded_revisions[position] == revision:
-                entry = entries[2 * position + 1]
-                if entry & AUTHOR_MASK < len(authors):
-                    address, user, request = authors[entry & AUTHOR_MASK]
-                    seconds = 0 if entry & LATE else entry >> AUTHOR_BITS
-                    result.append(Author(revision, seconds, address, user, request))
+                records[revision] = entries[2 * position + 1]
+        numbers = {entry & AUTHOR_MASK for entry in records.values()}
+        authors = self._read_authors(first_revision, numbers)
+        result = []
+        for revision, entry in records.items():
+            if entry & AUTHOR_MASK in authors:
+                address, user, request = authors[entry & AUTHOR_MASK]
+                seconds = 0 if entry & LATE else entry >> AUTHOR_BITS
+                result.append(Author(revision, seconds, address, user, request))
         return result
+
+    def _read_authors(
+        self, first_revision: int, numbers: set[int]
+    ) -> dict[int, tuple[str, str, str]]:
+        """Return the authors with these numbers, or none if the file is damaged. Only their lines
+        are parsed, because a file can have a line for each of its records."""
+        try:
+            with open(self._path(first_revision, "json"), "rb") as file:
+                data = file.read()
+            # A full disk can leave half a line, which no record refers to.
+            lines = data.split(b"\n")[:-1]
+            if b"\0" in data or data.count(b'"]') != len(lines):
+                # Damage may have joined or split lines, which would give records another author.
+                for line in lines:
+                    _parse_author(line)
+            return {
+                number: _parse_author(lines[number]) for number in numbers if number < len(lines)
+            }
+        except (OSError, ValueError):
+            return {}
 
     def _read(self, first_revision: int) -> array[int]:
         """Return the numbers in a log file. Each even position has a revision, and the next
@@ -245,10 +263,10 @@ def _encode(batch: Batch, numbers_in_file: list[int]) -> bytes:
     return entries.tobytes()
 
 
-def _parse_author(line: str) -> tuple[str, str, str]:
+def _parse_author(line: bytes) -> tuple[str, str, str]:
     """Parse a line of an authors file into (address, user, request). Raises ValueError if the line
     is malformed."""
-    address, user, request = parse_texts(line)
+    address, user, request = parse_texts(line.decode())
     return address, user, request
 
 

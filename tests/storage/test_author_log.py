@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import random
 import struct
 import threading
@@ -238,6 +239,38 @@ async def test_lookup_returns_nothing_if_the_file_of_user_names_is_damaged(
     (names,) = member.paths("*.json")
     names.write_text(line + "\n")
     assert await member.find([2]) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(b"\n", b"*"), (b"ann", b"a\nn"), (b'ann", "Put"]\n["b", "bob', b"\0" * 23)]
+)
+async def test_joined_or_split_lines_never_give_a_record_another_author(
+    member: Member, old: bytes, new: bytes
+) -> None:
+    for revision, user in enumerate(["ann", "bob", "cleo", "dan"], 2):
+        member.write(revision, user[0], user)
+    await member.restart()
+    (names,) = member.paths("*.json")
+    names.write_bytes(names.read_bytes().replace(old, new, 1))
+    assert await member.find([4]) == []
+
+
+async def test_name_that_looks_like_the_end_of_a_line_is_found(member: Member) -> None:
+    member.write(2, "a", 'x"]\n')
+    member.write(3, "b", "bob")
+    assert await member.users([2, 3]) == {2: 'x"]\n', 3: "bob"}
+
+
+async def test_lookup_parses_only_the_authors_that_it_returns(member: Member, monkeypatch) -> None:
+    for revision in range(2, 200):
+        member.write(revision, f"10.0.0.1:{revision}", "ann")
+    parsed = []
+    monkeypatch.setattr(
+        "kvserver.storage.author_files.parse_texts",
+        lambda line: parsed.append(line) or json.loads(line),
+    )
+    assert [author.address for author in await member.find([50])] == ["10.0.0.1:50"]
+    assert len(parsed) == 1
 
 
 async def test_frozen_disk_leaves_a_gap_that_is_logged(member: Member) -> None:
