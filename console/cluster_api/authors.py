@@ -3,22 +3,19 @@
 Keydeck's members record this; etcd's don't. The records aren't replicated, so several members are
 asked and their responses are combined.
 
-Members answer only root, because they can't tell whose keys a revision has changed. For a person
-without that role, the console asks again with the connection's stored user, but only about changes
-that the person has read. Such a person gets no client addresses."""
+A user without the role root gets only the authors of changes to its own keys, and no addresses."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 
 from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import cluster_errors
-from console.cluster_api.personal_credentials import with_stored_user
 from console.models import Cluster
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.admin.health.model import Health
@@ -84,17 +81,12 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Adjacen
         return None
 
 
-def authors_if_quick(
-    cluster: Cluster, revisions: Collection[int], *, were_read: bool
-) -> dict[int, RecordedAuthor]:
+def authors_if_quick(cluster: Cluster, revisions: Collection[int]) -> dict[int, RecordedAuthor]:
     """Return the author of each revision. The result is empty if the members don't record authors
-    or don't respond quickly. That isn't an error, because pages also work without authors.
-
-    `were_read` means that the connection's user has read a change of each revision."""
+    or don't respond quickly. That isn't an error, because pages also work without authors."""
     endpoints = clients.of(cluster).config.endpoints
-    look_up = _look_up_read_changes if were_read else _look_up
     try:
-        return look_up(
+        return _look_up(
             cluster, endpoints, revisions, CALL_SECONDS, OTHER_MEMBERS_WAIT_SECONDS
         ).authors
     except CallFailed:
@@ -106,32 +98,15 @@ def authors_from_all_members(
 ) -> AuthorLookup:
     """Ask every member that responded in `health` for the authors, and wait for each. Only the
     member that received a write knows the client's address. Raises `ClusterError` if no member
-    answers. The connection's user must have read a change of each revision."""
+    answers."""
     members = [row.member for row in health.rows]
     names = {Endpoint.parse(member.reached_at): member.label for member in members if member.status}
     endpoints = list(names) or clients.of(cluster).config.endpoints
     with cluster_errors():
-        lookup = _look_up_read_changes(cluster, endpoints, revisions, SEARCH_CALL_SECONDS)
+        lookup = _look_up(cluster, endpoints, revisions, SEARCH_CALL_SECONDS)
     lookup.unanswered = {names.get(Endpoint.parse(url), url) for url in lookup.unanswered}
     if names:
         lookup.unanswered |= {member.label for member in members if not member.status}
-    return lookup
-
-
-def _look_up_read_changes(
-    cluster: Cluster,
-    endpoints: Sequence[Endpoint],
-    revisions: Collection[int],
-    seconds: float,
-    others_seconds: float | None = None,
-) -> AuthorLookup:
-    """Like `_look_up`, but repeats a refused lookup with the connection's stored user."""
-    lookup = _look_up(cluster, endpoints, revisions, seconds, others_seconds)
-    if lookup.is_refused and cluster.asks_sign_in and cluster.is_monitored:
-        lookup = _look_up(with_stored_user(cluster), endpoints, revisions, seconds, others_seconds)
-        lookup.authors = {
-            revision: replace(author, address="") for revision, author in lookup.authors.items()
-        }
     return lookup
 
 

@@ -137,9 +137,7 @@ def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int
     by_revision = {_revision(item): item for item in shown}
     if not by_revision:
         return {}
-    # A number may come from a URL, and so may be another team's revision.
-    were_read = not any(isinstance(item, int) for item in by_revision.values())
-    authors = authors_if_quick(cluster, by_revision, were_read=were_read)
+    authors = authors_if_quick(cluster, by_revision)
     changes = _members_changes(cluster, by_revision, authors)
     with suppress(ClusterError):
         changes |= _accounts_changes(cluster, by_revision, changes)

@@ -217,7 +217,7 @@ class Services:
         yield from self._maintenance_service(health).methods(bytes_max)
         yield from self._downgrade_service().methods(bytes_max)
         yield from self._snapshots.methods(bytes_max)
-        yield from ChangesService(self._storage.authors, interceptor).methods(bytes_max)
+        yield from self._changes_service().methods(bytes_max)
         yield from self._clients_service().methods(bytes_max)
         yield from self._auth_service().methods(bytes_max)
         yield from health.methods()
@@ -347,6 +347,16 @@ class Services:
             self._interceptor,
             self._log,
             member.sliced_reads.backup_seconds,
+        )
+
+    def _changes_service(self) -> ChangesService:
+        member = self._member
+        return ChangesService(
+            self._storage.authors,
+            member.state.store,
+            member.sliced_reads,
+            self._interceptor,
+            self._access,
         )
 
     def _clients_service(self) -> ClientsService:

@@ -76,7 +76,7 @@ METHOD_ACCESS: dict[str, MethodAccess] = {
     _ELECTION + "Leader": MethodAccess.INNER,
     _ELECTION + "Observe": MethodAccess.INNER,
     _ELECTION + "Resign": MethodAccess.INNER,
-    "/keydeckpb.Changes/Authors": MethodAccess.ADMIN,
+    "/keydeckpb.Changes/Authors": MethodAccess.USER,
     "/keydeckpb.Clients/List": MethodAccess.ADMIN,
     "/keydeckpb.Clients/BusyKeys": MethodAccess.ADMIN,
     "/keydeckpb.Clients/Disconnect": MethodAccess.ADMIN,

@@ -60,14 +60,17 @@ AskMembers = Callable[[changes_pb2.AuthorsRequest], Iterable[EndpointResult]]
 """Sends a request to each member."""
 
 
-def read_authors(ask: AskMembers, revisions: Iterable[int]) -> dict[int, changes_pb2.Author]:
-    """Return the known authors by revision. Raises `CallFailed` if no member returns its records
-    for a part of the revisions; from etcd, the code is UNIMPLEMENTED."""
+def read_authors(
+    ask: AskMembers, revisions: Iterable[int], *, times_only: bool = False
+) -> dict[int, changes_pb2.Author]:
+    """Return the known authors by revision. A user without the role root gets only those of its own
+    keys, but with `times_only` the times of all revisions. Raises `CallFailed` if no member returns
+    its records for a part of the revisions; from etcd, the code is UNIMPLEMENTED."""
     wanted = sorted(set(revisions))
     authors: dict[int, changes_pb2.Author] = {}
     for start in range(0, len(wanted), REVISIONS_PER_CALL):
         part = wanted[start : start + REVISIONS_PER_CALL]
-        results = list(ask(changes_pb2.AuthorsRequest(revisions=part)))
+        results = list(ask(changes_pb2.AuthorsRequest(revisions=part, times_only=times_only)))
         responses = [result.response for result in results if result.response is not None]
         failures = [result.failure for result in results if result.failure is not None]
         if failures and not responses:
@@ -87,21 +90,27 @@ def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> Adjacent
     latest = SystemClock().wall() + CLOCK_SKEW_SECONDS_MAX
 
     def read_possible(revisions: Iterable[int]) -> dict[int, changes_pb2.Author]:
-        authors = read_authors(ask, revisions).values()
+        authors = read_authors(ask, revisions, times_only=True).values()
         return {author.revision: author for author in authors if earliest <= author.time <= latest}
 
     return changes_around(wall_seconds, changes, read_possible)
 
 
 def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, changes_pb2.Author]:
-    """Merge the members' records by revision, preferring records with an address and a time."""
+    """Merge the members' records by revision, preferring that of the member that received the
+    write. Only this record has the client's address, certificate and account."""
     authors = [author for response in responses for author in response.authors]
     for author in authors:
         # The leader revokes expired leases as root. No user asked for that, so show none.
-        if (author.request, author.user, author.address) == ("LeaseRevoke", "root", ""):
+        if (author.request, author.user) == ("LeaseRevoke", "root") and not _has_address(author):
             author.user = ""
-    authors.sort(key=lambda author: (bool(author.address), bool(author.time)))
+    # A client on a Unix socket has no address, but its account makes the user longer.
+    authors.sort(key=lambda author: (_has_address(author), len(author.user), bool(author.time)))
     return {author.revision: author for author in authors}
+
+
+def _has_address(author: changes_pb2.Author) -> bool:
+    return bool(author.address) or author.is_address_hidden
 
 
 def changes_around(

@@ -23,7 +23,7 @@ class Advice(NamedTuple):
 DENIED = "(etcdserver|auth): permission denied"  # etcd 3.4 sends both
 AUTHORS_DENIED = "etcdserver: permission denied: the authors and times of changes can't be read"
 AUTHORS_HINT = (
-    "Authors and times need Keydeck members and the role root. "
+    "Members before Keydeck 0.3.0 report them only to the role root. "
     "To see a key's versions without them: kvctl history KEY"
 )
 ROOT_COMMANDS = (
@@ -77,7 +77,9 @@ ADVICE = (
     Advice("user name is empty", "Sign in with --user NAME", "users#enable-authentication"),
     Advice("invalid user ID or password", "Check --user and --password, or ETCDCTL_USER"),
     Advice(AUTHORS_DENIED, AUTHORS_HINT),
-    Advice(DENIED, AUTHORS_HINT, commands=("blame", "log")),
+    Advice(
+        DENIED, "Choose keys that the user may read: kvctl log --prefix PREFIX", commands=("log",)
+    ),
     Advice(
         DENIED, "This command needs the role root. Ask an administrator", commands=ROOT_COMMANDS
     ),

@@ -452,8 +452,8 @@ def test_page_of_a_job_reads_no_etcd_roles(bea: Browser, cluster: Cluster, monke
         assert bea.get(reverse(route, args=["one", job.pk])).status_code == 200
 
 
-@pytest.mark.parametrize("stored_user", ["root", "bea", ""])
-def test_team_sees_the_authors_of_its_keys_through_a_stored_root_user(
+@pytest.mark.parametrize("stored_user", ["root", ""])
+def test_team_sees_the_authors_of_its_keys_and_of_no_others(
     bea, root: Store, auth_admin, member, cluster: Cluster, stored_user: str
 ) -> None:
     cluster.etcd_user = stored_user
@@ -461,7 +461,7 @@ def test_team_sees_the_authors_of_its_keys_through_a_stored_root_user(
     cluster.save(update_fields=["etcd_user", "etcd_password_encrypted"])
     foreign = root.put(b"/b/foreign", b"1")
     root.put(b"/a/mine", b"1")
-    sees_authors = stored_user == "root" and member.is_keydeck
+    sees_authors = member.is_keydeck
     page = bea.get(url("history", prefix="/a/", author="root"))
     assert ("/a/mine" in page.text, "console-authors" in states(page)) == (
         sees_authors,
