@@ -47,8 +47,10 @@ class Change:
     address: str = ""
 
     def is_by(self, author: str) -> bool:
-        """Whether `author` is this change's author or its address, ignoring case."""
-        names = self.author, self.author.removeprefix("cert:"), self.address
+        """Whether `author` is this change's author or its address, ignoring case. Both names in
+        `root (for alice)` match."""
+        user, _, account = self.author.removesuffix(")").partition(" (for ")
+        names = self.author, user, user.removeprefix("cert:"), account, self.address
         return author.casefold() in map(str.casefold, names)
 
     @property
@@ -182,6 +184,8 @@ def _members_changes(
     for revision, known in authors.items():
         since, until = sampled.interval(revision)
         author = known.user or known.address
+        if author.startswith("(for "):  # an account without a user
+            author = f"{known.address} {author}"
         changes[revision] = Change(known.at or since, known.at or until, author, known.address)
     return changes
 

@@ -1,9 +1,10 @@
 """Records who wrote each revision, and when, for `kvctl blame`.
 
 An *author* is a client's address, its user name and the type of its request. Without a user, the
-name of the client's certificate is recorded, as `cert:NAME`. Only the member that received a write
-knows the address and the certificate, and this log is not replicated. So `kvctl blame` queries all
-members.
+name of the client's certificate is recorded, as `cert:NAME`. A client such as the console can add
+the *account* for which it writes, as in `root (for alice)`. Only the member that received a write
+knows the address, the certificate and the account, and this log is not replicated. So `kvctl blame`
+queries all members.
 
 The log must never block or stop a member. Records are collected in memory, and a separate thread
 writes them once a second (author_files.py). Records that can't be written leave a *gap*: their
@@ -21,6 +22,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
+from urllib.parse import unquote
 
 from kvserver import errors
 from kvserver.observability.logs import Logger
@@ -36,22 +38,27 @@ QUEUED_LOOKUPS_MAX: Final = 64
 """While this many lookups wait for the disk, new ones are refused."""
 CLOSE_SECONDS: Final = 1.0
 """How long a stopping member waits for the last records to be written."""
+ACCOUNT_METADATA: Final = "keydeck-account"
+"""The gRPC metadata that has the account of a write, percent-encoded."""
+ACCOUNT_LENGTH_MAX: Final = 150
+"""Longer accounts are shortened. The console allows no longer names."""
 RECORDS_LOST: Final = "failed to write the author log; some changes will have no author"
 
 
 class KnownAuthor:
     """The cached author of a client connection's writes. It is reused until the next flush, while
-    the user and the request type (`kind`) stay the same.
+    the user, the account and the request type (`kind`) stay the same.
 
     `batch` is the value of `AuthorLog._batch` when the author was cached, and `number` is the
     author's position in that batch."""
 
-    __slots__ = ("batch", "kind", "number", "user")
+    __slots__ = ("account", "batch", "kind", "number", "user")
 
-    def __init__(self, batch: object, kind: int, user: str, number: int) -> None:
+    def __init__(self, batch: object, kind: int, user: str, account: str, number: int) -> None:
         self.batch = batch
         self.kind = kind
         self.user = user
+        self.account = account
         self.number = number
 
 
@@ -96,12 +103,19 @@ class AuthorLog:
             log.warn(RECORDS_LOST, error=str(error))
 
     def record(
-        self, revision: int, remote: Any, user: str, kind: int, now: float, is_late: bool = False
+        self,
+        revision: int,
+        remote: Any,
+        user: str,
+        kind: int,
+        now: float,
+        is_late: bool = False,
+        account: str = "",
     ) -> None:
         """Record who wrote a revision. `remote` is the client's connection, or None if unknown.
         `kind` is the request type, and `now` the monotonic time. `is_late` means that the client
-        may have sent the write much earlier. A revision that is applied again after a crash keeps
-        its first record."""
+        may have sent the write much earlier. `account` is the value of `ACCOUNT_METADATA`. A
+        revision that is applied again after a crash keeps its first record."""
         if not self._numbers or revision != self._last_revision + 1 or now >= self._batch_end:
             is_recorded = revision <= self._last_revision
             if is_recorded and is_late:
@@ -121,8 +135,9 @@ class AuthorLog:
             or known.batch is not self._batch
             or known.kind != kind
             or known.user != user
+            or known.account != account
         ):
-            known = self._cache_author(remote, user, kind)
+            known = self._cache_author(remote, user, account, kind)
         self._numbers.append(known.number | LATE if is_late else known.number)
 
     def _begin_batch(self, now: float) -> None:
@@ -132,16 +147,20 @@ class AuthorLog:
         self._batch_end = now + 1 - fraction
         self._flush_timer = self._loop.call_later(1 - fraction, self._flush)
 
-    def _cache_author(self, remote: Any, user: str, kind: int) -> KnownAuthor:
+    def _cache_author(self, remote: Any, user: str, account: str, kind: int) -> KnownAuthor:
         address = ""
         name = user
         if remote is not None:
             address = remote.address
             if not user and remote.common_name:
                 name = f"cert:{remote.common_name}"
+        if account:
+            # A character has up to 4 bytes, and each byte is encoded as 3 characters.
+            decoded = unquote(account[: 12 * ACCOUNT_LENGTH_MAX])[:ACCOUNT_LENGTH_MAX]
+            name += f" (for {decoded})" if name else f"(for {decoded})"
         author = (address, name, self._requests[kind])
         number = self._author_numbers.setdefault(author, len(self._author_numbers))
-        known = KnownAuthor(self._batch, kind, user, number)
+        known = KnownAuthor(self._batch, kind, user, account, number)
         if remote is None:
             self._known_without_connection = known
         else:

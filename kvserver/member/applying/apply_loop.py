@@ -20,7 +20,7 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
@@ -39,7 +39,7 @@ from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import Entry, EntryType
-from kvserver.storage.author_log import LATE_SECONDS
+from kvserver.storage.author_log import ACCOUNT_METADATA, LATE_SECONDS
 from kvserver.storage.mvcc.deletion_history import DeletionHistory
 from kvserver.storage.mvcc.txn import Choice
 from kvserver.storage.mvcc.txn_response import (
@@ -318,9 +318,9 @@ class ApplyLoop:
             is_late = proposal is None or (
                 now - proposal.started_at > LATE_SECONDS and not self._node.is_alone
             )
-            self._authors.record(
-                self._store.revision, remote, identity.username, kind, now, is_late
-            )
+            user = identity.username
+            account = "" if remote is None else self._account_of(waiter, user)
+            self._authors.record(self._store.revision, remote, user, kind, now, is_late, account)
 
         # Update the metrics and the log.
         if is_short and failure is None:
@@ -333,6 +333,15 @@ class ApplyLoop:
         times.note(kind, request, proposal, failure, is_history)
         if failure is None and kind in LOGGED_KINDS:
             self._events.applied(kind, request, identity.username, is_history=is_history)
+
+    def _account_of(self, call: Any, user: str) -> str:
+        """Return the account for which a client says that it writes, or "". Only a user that could
+        act as any other user may claim one (spec/auth.md §12)."""
+        account = call.metadata.get(ACCOUNT_METADATA)
+        if account is None:
+            return ""
+        auth = self._applier.auth.store
+        return str(account) if not auth.is_enabled or auth.is_admin(user) else ""
 
     def _notify_watchers(self) -> bool:
         """Send the watch events of the last applied command to the watchers. Return False if the

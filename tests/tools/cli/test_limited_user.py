@@ -59,11 +59,25 @@ def test_command_that_needs_root_says_so(shop: Run, command: str, tmp_path, monk
     assert result.code != 0 and "needs the role root" in result.err
 
 
-@pytest.mark.parametrize("command", ["log", "log --since 1h", "get /shop/same --at now"])
-def test_command_that_needs_authors_suggests_history(shop: Run, command: str) -> None:
+@pytest.mark.parametrize("command", ["blame /shop/same", "log --prefix /shop/"])
+def test_authors_of_own_keys_are_shown_without_addresses(
+    shop: Run, root: Client, server: ServerProcess, command: str
+) -> None:
+    root.put("/other/key", "v")
+    root.put("/shop/same", "v")
+    result = shop(*command.split(), "-w", "json")
+    if not server.is_keydeck:
+        assert "only Keydeck members" in result.err
+        return
+    changes = json.loads(result.out)
+    assert changes[0]["user"] == "root" and not any(change["address"] for change in changes)
+
+
+@pytest.mark.parametrize("command", ["log", "log --prefix /other/", "blame /other/a"])
+def test_authors_of_other_keys_are_denied(shop: Run, command: str) -> None:
     result = shop(*command.split())
-    assert "role root" in result.err and "kvctl history" in result.err
-    assert shop("history", "/shop/same").code == 0
+    assert (result.out, "permission denied" in result.err) == ("", True)
+    assert ("kvctl log --prefix" in result.err) == command.startswith("log")
 
 
 def test_denied_key_is_not_blamed_on_the_role_root(shop: Run) -> None:
