@@ -41,6 +41,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.applying import repeated_command
 from kvserver.tools.kvctl.authors import revision_at
 from kvserver.tools.kvctl.backup import (
     BACKUP_OPTION,
@@ -50,6 +51,7 @@ from kvserver.tools.kvctl.backup import (
     keys_in_backup,
 )
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
+from kvserver.tools.kvctl.guarded_writes import write_if_unmodified
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 from kvserver.tools.kvctl.ranges import (
@@ -57,10 +59,11 @@ from kvserver.tools.kvctl.ranges import (
     all_keys,
     require_writable,
     restoring_changes,
-    write_if_unmodified,
 )
 
 SHOWN_CHARACTERS = 60
+DIFFERENCE_CHARACTERS_MAX = 300
+"""A longer difference that spans several lines is printed as a unified diff."""
 DELETE = kv_pb2.Event.DELETE
 
 
@@ -281,7 +284,7 @@ def changed_lines(
 
     `before` is None if the key is created, and `after` is None if it is deleted. In these cases,
     and with `is_raw`, the result is a unified diff. Otherwise it lists the changed fields or
-    words."""
+    words, unless that would join many lines into one."""
     old_stored = b"" if before is None else labelled(key, before)
     new_stored = b"" if after is None else labelled(key, after)
     summary = summarize(old_stored, new_stored)
@@ -289,7 +292,13 @@ def changed_lines(
     if summary.is_formatting:
         described = ["\\ Only the formatting changed"]
     old_value, new_value = unpacked_pair(old_stored, new_stored)
-    if described and not is_raw and old_value.splitlines() != new_value.splitlines():
+    old_lines = old_value.splitlines()
+    new_lines = new_value.splitlines()
+    # A difference within one line has its old and new text, and the name of its field.
+    one_line_max = 3 * max(map(len, old_lines + new_lines), default=0)
+    if any(len(text) > max(DIFFERENCE_CHARACTERS_MAX, one_line_max) for text in described):
+        described = []
+    if described and not is_raw and old_lines != new_lines:
         return described
     old_value, new_value = map(_readable, masked_pair(old_value, new_value))
     try:
@@ -394,14 +403,11 @@ def undelete(
     require_writable(connection, changes)
     if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
         return
-    restored = write_if_unmodified(connection, changes, export_advice)
-    if restored < len(changes):
-        raise CommandFailed(
-            f"restored {restored} of {len(changes)} keys, then stopped because another client "
-            "recreated one of the remaining keys. Nothing was overwritten; run undelete again for "
-            "the rest"
-        )
-    print(f"restored {restored} {'key' if restored == 1 else 'keys'}")
+    advice = f"To restore the others, run this command:\n  {repeated_command()}"
+    if not backup_url or max(revisions) >= searched_from:
+        advice += f"\nIf that fails too, export the keys. {export_advice}"
+    write_if_unmodified(connection, changes, lambda _: advice)
+    print(f"restored {len(changes)} {'key' if len(changes) == 1 else 'keys'}")
 
 
 def _export_advice(prefix: str, deletion_revisions: set[int], leased: Leased) -> str:

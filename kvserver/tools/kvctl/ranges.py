@@ -1,4 +1,4 @@
-"""Reads and writes many keys in batches that fit the server's request limits."""
+"""Reads many keys within the server's limits, and prepares the changes that restore keys."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from functools import cache
 
 import click
 
-from kvserver.admin.batches import Change, Leased, is_too_large, transactions, txn_of
+from kvserver.admin.batches import Change, Leased, is_too_large
 from kvserver.admin.permissions import first_unwritable, user_of
 from kvserver.client import CallFailed, Get
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection, failure_text
+from kvserver.tools.kvctl.connection import Connection
 
 PAGE_KEYS = 1000
 KEYS_ONLY_PAGE_KEYS = 10_000
@@ -98,21 +98,3 @@ def require_writable(connection: Connection, changes: Sequence[Change]) -> None:
     """Raise `CommandFailed` if the user is known to lack permission for one of the changes."""
     if problem := missing_permission(connection, changes):
         raise CommandFailed(f"permission denied: {problem}. Nothing was changed")
-
-
-def write_if_unmodified(connection: Connection, changes: Sequence[Change], advice: str = "") -> int:
-    """Write `changes` in order, in one transaction if they fit. Stop if another client has modified
-    one of the keys since it was read. Return the number of changes that were written.
-
-    If a request fails, raises `CommandFailed` with the number of remaining keys, and `advice`."""
-    count = 0
-    for batch in transactions(changes):
-        try:
-            if not connection.client.txn(*txn_of(batch)).succeeded:
-                break
-        except CallFailed as failure:
-            remaining = f"{len(changes) - count} of {len(changes)} keys remain to be written."
-            text = f"{failure_text(failure)}\n{remaining} {advice}".rstrip()
-            raise CommandFailed(text, endpoint=failure.endpoint) from None
-        count += len(batch)
-    return count

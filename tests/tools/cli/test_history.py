@@ -82,7 +82,7 @@ def test_undelete_that_does_not_fit_names_the_export(tmp_path: Path, monkeypatch
         alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=1)
         client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 60)
         failure = call(endpoint, "undelete", "/a/0/", "--prefix", "--yes").err
-        assert f"{KEYS} of {KEYS} keys remain" in failure and "kvctl export --rev" in failure
+        assert f"0 of {KEYS} keys were written" in failure and "kvctl export --rev" in failure
         assert "Compact" not in failure
 
 

@@ -170,6 +170,14 @@ def test_oversized_value_is_refused_before_the_preview(client, imported) -> None
     assert "/app/a (2,000,000 bytes)" in refused.err and not refused.out
 
 
+def test_diff_of_many_changed_lines_has_lines(client, imported) -> None:
+    old = [f"10.0.{number // 250}.{number % 250}/32" for number in range(2000)]
+    new = [line if n % 6 else line.replace("10.0.", "10.1.") for n, line in enumerate(old)]
+    client.put("/app/allow", "\n".join(old))
+    lines = imported({"allow": "\n".join(new)}, "--dry-run", "--diff").out.splitlines()
+    assert [line[5:] for line in lines if line.startswith("    +")] == new[::6]
+
+
 @pytest.fixture
 def files(tmp_path: Path) -> Callable[..., list[str]]:
     """A function that saves YAML texts as 0.yaml, 1.yaml and so on, and returns their paths."""

@@ -124,6 +124,16 @@ def test_signal_stops_after_the_current_transaction(client, replace_all, at_writ
     assert call(*command).code == 0 and contents(client) == NEW
 
 
+def test_stopped_undelete_names_the_command_that_finishes(client, kvctl, at_writes) -> None:
+    revision = client.delete("/app/", prefix=True).header.revision
+    at_writes(range(2, 3), lambda send: client.put(OLD[-1], "theirs") and send())
+    stopped = kvctl("undelete", "--prefix", "/app/", f"--since-rev={revision}", "-y")
+    assert "128 of 138 keys were written." in stopped.err
+    [command] = advised_commands(stopped)
+    assert call(*command).code == 0
+    assert contents(client) == dict.fromkeys(OLD, "v") | {OLD[-1]: "theirs"}
+
+
 @pytest.mark.integration
 def test_import_continues_when_the_leader_dies(tmp_path: Path, at_writes) -> None:
     keys = {f"/k{number}": "v" for number in range(3 * OPS_MAX)}
@@ -145,5 +155,8 @@ def test_members_with_lower_limits_get_smaller_transactions(kind, tmp_path: Path
         words = (f"--endpoints={one.client_url}", "--command-timeout=60s")
         result = call(*words, "import", "-y", stdin=json.dumps(keys).encode())
         assert "written in parts" in result.out and contents(client) == keys
+        client.delete("/k", prefix=True)
+        assert call(*words, "undelete", "--prefix", "/k", "-y").code == 0
+        assert contents(client) == keys
         result = call(*words, "import", "-y", stdin=json.dumps({"/big": "v" * 200_000}).encode())
         assert "The key /big doesn't fit" in result.err and "0 of 1 keys" in result.err

@@ -296,6 +296,13 @@ def test_import_with_a_read_only_key_is_refused_before_its_first_write(team, roo
     assert effect(apply(bea, only_writable)) == f"Created {len(writable)} keys"
 
 
+def test_import_of_a_mapping_checks_only_readable_keys_for_documents(team, root: Store) -> None:
+    bea = team(*DEVELOPER)
+    root.put(b"/s/dev/hosts", b"[]")
+    assert "JSON document at /s/dev/hosts" in upload(bea, b'{"/s": {"dev": {"hosts": [1]}}}').text
+    assert effect(apply(bea, upload(bea, b'{"/s": {"dev": {"ports": [1]}}}'))) == "Created 1 key"
+
+
 def test_read_only_keys_can_be_copied_but_not_moved(team: Member, root: Store) -> None:
     bea = team(*DEVELOPER)
     root.put(b"/s/prod/x", b"v")
