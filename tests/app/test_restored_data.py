@@ -1,18 +1,21 @@
-"""Members that were restored from the same data have the same digest, whichever tool was used."""
+"""A restored directory is recognized, and has the same digest, whichever tool was used."""
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
-from kvserver.app.bootstrap import NewCluster, recover
-from kvserver.app.convert import Limits, from_etcd
+from kvserver.app.bootstrap import NewCluster, Recovered, recover
+from kvserver.app.convert import Limits, NotConverted, from_etcd, to_etcd
 from kvserver.app.restored_data import restored_digest
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.platform.clock import SystemClock
+from kvserver.proto import internal_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.raft.types import Entry, EntryType, HardState
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.kvutl.main import run as kvutl
@@ -24,7 +27,8 @@ KEEP = "--keep-revisions"
 BUMP = ("--bump-revision=1000", "--mark-compacted")
 
 
-def digest_of(directory: Path) -> int:
+@contextmanager
+def opened(directory: Path) -> Iterator[Recovered]:
     fs = RealFileSystem(syncs=False)
     layout = DataDir.at(str(directory))
     lock = prepare(fs, layout)
@@ -34,6 +38,11 @@ def digest_of(directory: Path) -> int:
     recovered = recover(fs, layout.snap, layout.wal, flags, 2**30, NULL_LOGGER)
     lock.release()
     with closing(recovered.wal), closing(recovered.backend):
+        yield recovered
+
+
+def digest_of(directory: Path) -> int:
+    with opened(directory) as recovered:
         return restored_digest(recovered)
 
 
@@ -84,3 +93,20 @@ async def test_kvutl_and_etcdutl_give_the_same_digest(snapshots, tmp_path: Path,
     assert run_tool([etcdutl(etcd_release()), *arguments, *flags]).returncode == 0
     by_kvutl = restored(snapshots[-1], tmp_path / "kvutl", *(flags or [KEEP]))
     assert digest_of(tmp_path / "etcdutl") == digest_of(by_kvutl) != 0
+
+
+async def test_directory_is_converted_for_etcd_only_after_its_raise_is_applied(
+    snapshots, tmp_path: Path
+) -> None:
+    directory = restored(snapshots[0], tmp_path / "stopped", KEEP)
+    request = internal_pb2.InternalRaftRequest(ID=1, raise_revision={"revision": 5000})
+    with opened(directory) as recovered:
+        entry = Entry(2, 2, EntryType.NORMAL, request.SerializeToString())
+        recovered.wal.save(HardState(2, recovered.member_id, 1), [entry])
+    fs, layout = RealFileSystem(), DataDir.at(str(directory))
+    with pytest.raises(NotConverted, match="start it and let it catch up"):
+        to_etcd(fs, layout, Limits())
+    async with running(directory) as member:
+        assert (await member.kv.Range(rpc.RangeRequest(key=b"a"))).header.revision == 5000
+    to_etcd(fs, layout, Limits())
+    assert holds_etcd_database(fs, layout)

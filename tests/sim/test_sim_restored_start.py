@@ -3,12 +3,15 @@ that can't apply the raise. Each rule of that protocol is needed: without it, so
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from kvserver.member.consensus import revision_raise
 from kvserver.member.consensus.revision_raise import RevisionRaise
 from kvserver.member.disk.log_retention import LogRetention
-from tests.support.sim.restored_start import failure_of
+from kvserver.storage.bbolt.bump import WrongClock
+from tests.support.sim.restored_start import RestoredStart, failure_of
 
 SEEDS = range(40)
 ALWAYS_ZERO = property(lambda self: 0, lambda self, value: None)
@@ -35,3 +38,14 @@ def test_simulator_finds_each_planted_bug(name: str, monkeypatch: pytest.MonkeyP
     owner, attribute, bug, words = BUGS[name]
     monkeypatch.setattr(owner, attribute, bug, raising=bug is not ALWAYS_ZERO)
     assert any(words in failure_of(seed) for seed in SEEDS)
+
+
+def test_restored_member_refuses_to_start_until_its_clock_is_set() -> None:
+    with closing(RestoredStart(1)) as run:
+        machine = next(m for m in run.cluster.machines.values() if m not in run.foreign)
+        right_time, machine.clock.wall_offset = machine.clock.wall_offset, 0.0
+        with pytest.raises(WrongClock, match="set the clock"):
+            machine.start()
+        machine.disk.crash(machine.rng)
+        machine.clock.wall_offset = right_time
+        run.run()
