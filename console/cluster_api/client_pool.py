@@ -134,6 +134,7 @@ def client_config(cluster: Cluster) -> ClientConfig:
         user=cluster.user_name or None,
         password=password_of(cluster) or None,
         follows_any_cluster=True,  # `EndpointGuard` checks the ID
+        user_agent="keydeck-console",
     )
 
 

@@ -42,12 +42,17 @@ class Writer(Reader):
     """A reader that may also write. A failed request raises `ClusterError`.
 
     A writer belongs to one request or job. `sent` lists its writes, so that the audit log and error
-    pages can tell what was changed.
+    pages can tell what was changed. Keydeck's members record `account` with each change.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, account: str = "") -> None:
         super().__init__(cluster)
+        self._account = account
         self.sent: list[Sent] = []
+
+    @property
+    def _client(self) -> Client:
+        return super()._client.with_options(account=self._account)
 
     @contextmanager
     def sending(

@@ -5,10 +5,11 @@ from __future__ import annotations
 
 from copy import copy
 from typing import Any, Self
+from urllib.parse import quote
 
 from kvserver.client.config import Endpoint
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.transport import Transport
+from kvserver.client.transport import Metadata, Transport
 from kvserver.client.waiting import SECONDS_MAX
 
 
@@ -19,23 +20,30 @@ class Calls:
         self.transport = transport
         self._seconds = transport.config.timeout_seconds
         self._endpoint: Endpoint | None = None
+        self._write_metadata: Metadata = ()
 
     def with_options(
         self,
         *,
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
+        account: str = "",
     ) -> Self:
         """Return a client with different options that shares this client's connections. Closing
         either client closes both.
 
         With `endpoint`, requests go to that member only, but watches still use any member. Raises
-        ValueError for an invalid `endpoint`."""
+        ValueError for an invalid `endpoint`.
+
+        `account` names the person for whom the client writes. If the user has the role root, or
+        authentication is disabled, `kvctl blame` shows it as in `root (for alice)`."""
         changed = copy(self)
         changed._seconds = self._seconds if timeout_seconds is None else timeout_seconds
         if isinstance(endpoint, str):
             endpoint = self.transport.config.endpoint(endpoint)
         changed._endpoint = endpoint or self._endpoint
+        if account:
+            changed._write_metadata = (("keydeck-account", quote(account)),)
         return changed
 
     async def read(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
@@ -54,6 +62,9 @@ class Calls:
 
         :meta private:"""
         seconds = min(seconds or self._seconds, SECONDS_MAX)
+        extra = self._write_metadata
         if endpoint := self._endpoint:
-            return await self.transport.send_to(endpoint, method, request, seconds, is_write=True)
-        return await self.transport.write(method, request, seconds)
+            return await self.transport.send_to(
+                endpoint, method, request, seconds, is_write=True, extra=extra
+            )
+        return await self.transport.write(method, request, seconds, extra)

@@ -167,15 +167,19 @@ class Client:
         *,
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
+        account: str = "",
     ) -> Self:
         """Return a client with different options that shares this client's connections. Closing
         either client closes both.
 
         With `endpoint`, requests go to that member only, but watches still use any member. Raises
-        ValueError for an invalid `endpoint`."""
+        ValueError for an invalid `endpoint`.
+
+        `account` names the person for whom the client writes. If the user has the role root, or
+        authentication is disabled, `kvctl blame` shows it as in `root (for alice)`."""
         changed = copy(self)
         changed._async = self._async.with_options(
-            timeout_seconds=timeout_seconds, endpoint=endpoint
+            timeout_seconds=timeout_seconds, endpoint=endpoint, account=account
         )
         return changed
 

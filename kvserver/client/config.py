@@ -144,6 +144,8 @@ class ClientConfig:
     send_bytes_max: int = MESSAGE_BYTES_MAX
     keepalive_seconds: float = 30.0
     keepalive_timeout_seconds: float = 5.0
+    user_agent: str = ""
+    """The program's name in `kvctl clients`. gRPC appends its own name."""
 
     def __post_init__(self) -> None:
         if not self.endpoints:

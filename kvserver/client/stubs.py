@@ -204,6 +204,8 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         ("grpc.keepalive_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
         ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
     ]
+    if config.user_agent:
+        options.append(("grpc.primary_user_agent", config.user_agent))
     if name != endpoint.host:
         options.append(("grpc.ssl_target_name_override", name))
     # `unwrap` bypasses the wrappers of tracing libraries, because their interceptors make `future`

@@ -220,11 +220,13 @@ class Transport:
         send = partial(self._read_unless_behind, send, request, deadline)
         return await self._send_limited(request, send, deadline)
 
-    async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Send a write, which is executed at most once. Raises `Unavailable` if no member accepts
-        it within `seconds`, and `OutcomeUnknown` if its response is lost."""
+    async def write(
+        self, select_method: MethodSelector, request: Any, seconds: float, extra: Metadata = ()
+    ) -> Any:
+        """Send a write with `extra` metadata. It is executed at most once. Raises `Unavailable` if
+        no member accepts it within `seconds`, and `OutcomeUnknown` if its response is lost."""
         deadline = monotonic() + seconds
-        send = partial(self._write_until_accepted, select_method, request, deadline)
+        send = partial(self._write_until_accepted, select_method, request, deadline, extra)
         return await self._send_limited(request, send, deadline)
 
     def reachable(self, deadline: float = math.inf) -> Endpoint:
@@ -378,10 +380,15 @@ class Transport:
             raise CallFailed(Code.UNAUTHENTICATED, message, str(self.endpoint), was_sent=False)
 
     async def _write_until_accepted(
-        self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        deadline: float,
+        extra: Metadata,
+        metadata: Metadata,
     ) -> Any:
         """Send a write, and repeat it as long as it fails with one of the `REFUSALS`."""
-        metadata += REQUIRE_LEADER
+        metadata += REQUIRE_LEADER + extra
         self._known.written_key = _key_of(request) or self._known.written_key
         while True:
             await self._wait_for_quorum(deadline)
@@ -504,13 +511,14 @@ class Transport:
         seconds: float,
         *,
         is_write: bool = False,
+        extra: Metadata = (),
     ) -> Any:
         """Send a request to one endpoint, at most once and without checking the member first.
         Raises `CallFailed` if the request is refused, or isn't answered within `seconds`."""
         deadline = monotonic() + seconds
         send = partial(self._call, endpoint, select_method, request, deadline, is_write=is_write)
         try:
-            return await self.with_token(send, deadline)
+            return await self.with_token(lambda metadata: send(metadata + extra), deadline)
         except Unavailable as failure:
             if may_be_tls_failure(endpoint, failure):
                 cause = in_thread(partial(explained, self.config, endpoint, failure))

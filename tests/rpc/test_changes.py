@@ -153,3 +153,23 @@ def test_flood_of_lookups_is_refused_without_affecting_root(root, shop) -> None:
     assert authors(root, newest)
     assert {call.code().value[0] for call in calls} == {Code.OK, Code.RESOURCE_EXHAUSTED}
     assert authors(shop, put(root, "/shop/a"))
+
+
+def test_accounts_on_one_connection_stay_apart(root, shop) -> None:
+    accounts = ["alice", "", "DOMAIN\\zoë 100%41", "alice", "😀" * 150]
+    revisions = [put(root.with_options(account=account), "/shop/a") for account in accounts]
+    expected = [f"root (for {account})" if account else "root" for account in accounts]
+    for reader in (root, shop):
+        found = authors(reader, *revisions)
+        assert [found[revision].user for revision in revisions] == expected
+
+
+def test_account_is_sent_to_a_named_member_and_shortened(root) -> None:
+    writer = root.with_options(account="a" * 5000).with_options(endpoint=root.transport.endpoint)
+    revision = put(writer, "/shop/a")
+    assert authors(root, revision)[revision].user == f"root (for {'a' * 150})"
+
+
+def test_account_of_a_limited_user_is_ignored(root, shop) -> None:
+    revision = put(shop.with_options(account="alice"), "/shop/a")
+    assert authors(root, revision)[revision].user == "shop"

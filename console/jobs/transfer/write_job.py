@@ -111,7 +111,7 @@ class _PlanJob(Worker):
 
     def __init__(self, job: Job, dependencies: Any = None) -> None:
         super().__init__(job)
-        self.writer = _RetryingWriter(job.cluster)
+        self.writer = _RetryingWriter(job.cluster, job.account_name)
         self.step: JobStep = job.steps[0]
         self.result: PlanResult = job.result
 

@@ -136,13 +136,23 @@ def parse_moment(text: str, *, is_since: bool = False) -> datetime:
 
 def _changes_around(members: Connection, moment: datetime) -> AdjacentChanges:
     with _author_requests(members) as ask:
-        around = find_revision(ask, moment.timestamp(), members.client.revision())
+        around = find_revision(ask, moment.timestamp(), _newest_revision(members))
     if around.is_disputed:
         _print_note(
             "Warning: the time is uncertain, because a member's clock was wrong for some "
             "writes; using the majority of the records"
         )
     return around
+
+
+def _newest_revision(members: Connection) -> int:
+    try:
+        return members.client.revision()
+    except CallFailed as error:
+        if error.code is not Code.PERMISSION_DENIED:
+            raise
+    # Every user may ask this, but etcd writes a log entry for it.
+    return members.client.auth_status().header.revision
 
 
 def _describe_change(change: changes_pb2.Author) -> str:

@@ -251,7 +251,9 @@ def run(
     policy = Policy(snapshot_every, Retention(keep), restored_from=old_id)
     with Connection(settings).client as signed_in:  # wrong credentials fail here
         # The runner compares the cluster's ID with the backup's, and gives better advice.
-        client = Client(replace(signed_in.config, follows_any_cluster=True))
+        client = Client(
+            replace(signed_in.config, follows_any_cluster=True, user_agent="keydeck-backup")
+        )
     runner = Runner(Source(client), target, policy)
     if listen_metrics:
         _serve_metrics(runner, listen_metrics)

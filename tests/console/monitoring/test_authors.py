@@ -78,6 +78,15 @@ def test_record_of_a_reused_revision_number_is_ignored(
     assert "eddie" not in authors(as_editor, prefix)
 
 
+def test_account_that_only_the_members_recorded_is_shown_and_found(
+    as_editor, cluster, server, prefix
+) -> None:
+    Writer(cluster, "zoë").put(prefix, b"v", base_mod_revision=0)  # as by another console
+    for author, is_found in (("ZOË", server.is_keydeck), ("zo", False)):
+        page = as_editor.get("/c/one/history", {"prefix": prefix.decode(), "author": author})
+        assert ("by 127.0.0.1 (for zoë)" in plain(page.text)) == is_found
+
+
 def test_time_without_any_record_is_called_unknown(cluster, store) -> None:
     assert changes_of(cluster, [2**40])[2**40].precision == "unknown"
 

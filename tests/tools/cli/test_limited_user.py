@@ -11,7 +11,7 @@ import pytest
 from kvserver.admin.batches import OPS_MAX
 from kvserver.client import Client
 from tests.support.members.clusters import running_cluster
-from tests.support.members.servers import ServerProcess, kinds
+from tests.support.members.servers import ServerProcess, kinds, wait_until
 from tests.tools.cli.calling import Result
 
 pytestmark = pytest.mark.integration
@@ -59,7 +59,7 @@ def test_command_that_needs_root_says_so(shop: Run, command: str, tmp_path, monk
     assert result.code != 0 and "needs the role root" in result.err
 
 
-@pytest.mark.parametrize("command", ["blame /shop/same", "log --prefix /shop/"])
+@pytest.mark.parametrize("command", ["blame /shop/same", "log --prefix /shop/ --since 1h"])
 def test_authors_of_own_keys_are_shown_without_addresses(
     shop: Run, root: Client, server: ServerProcess, command: str
 ) -> None:
@@ -71,6 +71,21 @@ def test_authors_of_own_keys_are_shown_without_addresses(
         return
     changes = json.loads(result.out)
     assert changes[0]["user"] == "root" and not any(change["address"] for change in changes)
+
+
+@pytest.mark.parametrize("command", ["get /shop/same", "export /shop/", "diff /shop/"])
+def test_time_is_found_although_other_keys_changed_last(
+    shop: Run, root: Client, server: ServerProcess, command: str
+) -> None:
+    def has_time() -> bool:  # a slow write has none
+        root.compact(root.put("/other/key", "v").header.revision)
+        result = shop(*command.split(), "--at=now")
+        if not server.is_keydeck:
+            return "only Keydeck members" in result.err
+        assert result.code == 0, result
+        return f"Reading revision {root.revision()}," in result.err
+
+    wait_until(has_time, 60, "the time is found")
 
 
 @pytest.mark.parametrize("command", ["log", "log --prefix /other/", "blame /other/a"])

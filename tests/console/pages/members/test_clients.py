@@ -38,6 +38,7 @@ def test_clients_and_watches_are_listed_and_a_watch_can_be_cancelled(
     if not server.is_keydeck:
         assert "unsupported" in states(page)
         return
+    assert ">keydeck-console<" in page
     create = rpc_pb2.WatchCreateRequest(key=prefix, range_end=prefix[:-1] + b"0")
     follow = iter(ResumableWatch(store.client.transport, create, start=store.revision() + 1))
     assert isinstance(next(follow), Progress)
