@@ -268,7 +268,7 @@ def _yaml_node(event: Any, events: Iterator[Any], depth: int) -> Any:
         if not is_quoted and event.value in YAML_NULLS:
             return None
         text = Text(event.value) if is_quoted else Unquoted(event.value)
-        text.line = event.start_mark.line + 1
+        text.line = _line(event)
         return text
     children = []
     while not isinstance(child := next(events), yaml.CollectionEndEvent):
@@ -284,4 +284,8 @@ def _yaml_node(event: Any, events: Iterator[Any], depth: int) -> Any:
 
 
 def _place(event: Any) -> str:
-    return f"line {event.start_mark.line + 1}"
+    return f"line {_line(event)}"
+
+
+def _line(event: Any) -> int:
+    return int(event.start_mark.line) + 1

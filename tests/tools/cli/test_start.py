@@ -33,7 +33,7 @@ def test_get_imports_no_other_commands_and_no_further_libraries(
     assert parts_of("", modules) <= sys.stdlib_module_names
     assert not {"ctypes", "difflib", "hashlib", "tempfile"} & set(modules)
     assert parts_of("kvserver", modules) <= {
-        "admin", "client", "errors", "guides", "platform", "tools", "version",
+        "admin", "client", "errors", "guides", "limits", "platform", "tools", "version",
     }  # fmt: skip
     assert parts_of("kvserver.tools.kvctl", modules) <= {
         "advice", "authors", "backup", "connection", "drift", "keys", "machine_defaults", "main",
