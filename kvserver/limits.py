@@ -150,6 +150,8 @@ PEER_ACCEPTS_PER_ITERATION: Final = 8
 """Connections that the peer port accepts per event loop iteration. Followers need a connection for
 each concurrent lease renewal, even while the leader's loop is slow."""
 PEER_REDIAL_SECONDS: Final = 0.1
+PEER_ASKING_SECONDS: Final = 2.0
+"""How long after its last request a refused peer still counts as running."""
 PEER_STABLE_SECONDS: Final = 5.0
 """How long a member must have been connected to count as up in strict reconfiguration checks."""
 PEER_FOREIGN_PROPOSALS_MAX: Final = 4096
@@ -355,8 +357,8 @@ class WorkLimits:
     lease_revokes_per_round_max: int = 500
     version_poll_seconds: float = 4.0
     founder_seconds: float = 2 * PEER_REDIAL_SECONDS
-    """How long a member that has created a cluster alone waits before it serves clients. If it has
-    only lost its data, its running peers ask for it within that time (app/start_markers.py)."""
+    """How long a founder listens to peers before it serves clients. If it has only lost its data,
+    the members of its earlier cluster ask for it within that time (app/pause.py)."""
 
     # Automatic defragmentation
     defrag_check_seconds: float = 2.0

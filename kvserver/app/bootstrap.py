@@ -59,7 +59,7 @@ from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StartingPoint, StoredLog, open_starting_point
 from kvserver.storage.wal.end_file import EndFile, read_end
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
-from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SegmentName, has_segments
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SET_ASIDE_SUFFIX, SegmentName, has_segments
 from kvserver.storage.wal.wal import Wal
 
 RESTORED_LOG_BYTES_MAX = 1 << 20
@@ -118,8 +118,6 @@ class Recovered:
     received the cluster's raft log."""
     was_empty: bool = False
     """Whether this start has found no data, and has created or joined a cluster."""
-    has_founded_alone: bool = False
-    """Whether this start has created a cluster with only this member."""
     has_restore_marker: bool = False
     """Whether a restore has left it to the server to raise the revision."""
 
@@ -201,7 +199,8 @@ def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_d
             # the flag is wrong instead, `SelfRepair` reports that.
             continue
         files = fs.listdir(path) if fs.is_dir(path) else []
-        if not any(file.endswith((".wal", ".snap", "db", DAMAGED_SUFFIX)) for file in files):
+        suffixes = (".wal", ".snap", "db", DAMAGED_SUFFIX, SET_ASIDE_SUFFIX)
+        if not any(file.endswith(suffixes) for file in files):
             raise FatalError(
                 f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
                 f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
@@ -265,9 +264,8 @@ def _create(
         storage = MemoryStorage(hard_state=hard_state, entries=entries)
         log.info("created a new cluster", **ids)
     record = with_members(MemberRecord(own_id, cluster), known_members or new_cluster.members())
-    is_alone = cluster == new_cluster.lone_cluster_id
     recovered = Recovered(record, wal, snapshotter, backend, storage, 0, 0, known_members)
-    return replace(recovered, was_empty=True, has_founded_alone=is_alone)
+    return replace(recovered, was_empty=True)
 
 
 def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: Logger) -> None:

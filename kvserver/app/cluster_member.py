@@ -228,7 +228,7 @@ class ClusterMember:
                 continue
             try:
                 await self._reads.readable()
-                check_repaired(self._node, self._apply_loop, self._record, self._save_record)
+                check_repaired(self._apply_loop, self._record, self._save_record)
                 self._drop_or_refuse_v2_keys()
                 await self._learn_versions()
                 await self._propose_attributes()

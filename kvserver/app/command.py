@@ -1,7 +1,9 @@
 """The `kvserver` command: parses the flags and runs one member until it gets a signal.
 
-If the member finds that its files are damaged, the command prepares a repair (`repair.py`) and
-restarts the process. See spec/config.md §1 and §7 for the flags and signals."""
+If the member needs the data of the others, the command prepares that (`repair.py`) and restarts the
+process. It also restarts it after a pause (`pause.py`).
+
+See spec/config.md §1 and §7 for the flags and signals."""
 
 from __future__ import annotations
 
@@ -19,6 +21,7 @@ import uvloop
 from kvserver import guides
 from kvserver.app.convert import NotConverted
 from kvserver.app.listeners import Listeners
+from kvserver.app.pause import Paused, wait_for_earlier_cluster
 from kvserver.app.remedy import choose_remedy
 from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
@@ -31,6 +34,7 @@ from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.memory import keep_freed_memory
 from kvserver.rafthttp.http_client import HttpClient
+from kvserver.rafthttp.newcomer import Refill
 from kvserver.storage.datadir import DISK_FULL, DataDir, make_room, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record
@@ -132,7 +136,7 @@ def with_discovered_members(config: Config, log: Logger) -> Config:
 
 async def serve(config: Config, log: Logger) -> int | None:
     """Run one member until SIGTERM, SIGINT or a fatal error. Return the code for `exit_process`, or
-    None if the member has set damaged files aside or deleted them, and must start again."""
+    None if the member must start again, for example because it has set its files aside."""
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     received_signals: list[int] = []
@@ -145,14 +149,14 @@ async def serve(config: Config, log: Logger) -> int | None:
         loop.add_signal_handler(number, stop, number)
     layout = DataDir.at(config.data_dir, config.wal_dir)
     server: MemberServer | None = None
-    damage: FatalError | None = None
+    interruption: FatalError | None = None
     code: int | None = 0
     try:
         server = MemberServer(config, log, loop)
         await _until_stopped(_run(server), stopping)
         log.info("received signal; shutting down" if received_signals else "shutting down")
-    except DAMAGE as error:
-        damage = error
+    except (*DAMAGE, Refill, Paused) as error:
+        interruption = error
     except (KeydeckError, OSError) as error:
         # On a full disk, delete files only while a leader is repairing this member. Otherwise the
         # files might be the only copy of the data.
@@ -161,9 +165,9 @@ async def serve(config: Config, log: Logger) -> int | None:
         code = None if has_room else _log_failure(log, error, layout)
     if server is not None:
         await server.stop()
-    if damage is not None:
+    if interruption is not None:
         try:
-            await _until_stopped(_repair(config, log, damage), stopping)
+            await _until_stopped(_prepare_restart(config, log, interruption), stopping)
         except (KeydeckError, OSError) as error:
             return _log_failure(log, error, layout)
         code = None
@@ -194,8 +198,8 @@ def _log_failure(log: Logger, error: Exception, layout: DataDir) -> int:
     return EXIT_FAILED
 
 
-async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
-    """Prepare the data directory for a repair, and answer health checks meanwhile."""
+async def _prepare_restart(config: Config, log: Logger, interruption: FatalError) -> None:
+    """Remove the cause of `interruption`, or wait for its end. Answers health checks meanwhile."""
     fs = RealFileSystem()
     clock = SystemClock()
     layout = DataDir.at(config.data_dir, config.wal_dir)
@@ -203,11 +207,17 @@ async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
     client = HttpClient(asyncio.get_running_loop(), listeners.peer_client)
     lock = prepare(fs, layout, log)
     try:
-        record = read_record(fs, layout.member)
-        waiting = RepairProgress(is_repairing=True, is_waiting=True)
-        app = RepairApp(record.member_id if record else 0, lambda: waiting)
-        async with listeners.repairing(app):
-            await SelfRepair(config, fs, layout, client, clock, log).run(damage)
+        repair = SelfRepair(config, fs, layout, client, clock, log)
+        if isinstance(interruption, Paused):
+            await wait_for_earlier_cluster(interruption, listeners, log)
+        elif isinstance(interruption, Refill):
+            repair.refill(interruption)
+        else:
+            record = read_record(fs, layout.member)
+            waiting = RepairProgress(is_repairing=True, is_waiting=True)
+            app = RepairApp(record.member_id if record else 0, lambda: waiting)
+            async with listeners.repairing(app):
+                await repair.run(interruption)
     finally:
         client.stop()
         lock.release()

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from kvserver.app.bootstrap import Recovered, make_state, with_members
 from kvserver.app.cluster_member import ClusterMember
-from kvserver.app.known_history import history_id
 from kvserver.app.member_parts import MemberParts
 from kvserver.app.restored_data import is_from_restore
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
@@ -150,11 +149,9 @@ class Core:
         even if the database is damaged. Nothing is stored until this member has caught up with the
         leader, because its list may be older than the stored list.
 
-        The same write sets a missing `history_id`, and clears the `lost_index` that a repair has
-        left. `MemberRecord` explains both fields."""
+        The same write clears the `lost_index` that a repair has left."""
         record = with_members(self.recovered.record, self.state.membership.members())
-        history = record.history_id or history_id(self.member.node, self.member.apply_loop)
-        record = record._replace(history_id=history, lost_index=0)
+        record = record._replace(lost_index=0)
         if self.cluster.published.done() and record != self.recovered.record:
             self.recovered.record = record
             self._save_record(record)
@@ -193,6 +190,7 @@ class Core:
                 inflight_appends_max=limits.inflight_appends_max,
                 apply_bytes_max=limits.apply_bytes_max,
                 lost_term=recovered.record.lost_term,
+                only_other_voter=recovered.record.only_other_voter,
             ),
             recovered.raft_storage,
             recovered.applied_index,

@@ -1,56 +1,72 @@
-"""Gives a new data directory its ID, and stores the IDs of the peers' directories
-(rafthttp/directories.py)."""
+"""Gives a new data directory its ID, and stores what the member learns about the directories of its
+cluster (rafthttp/admission)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kvserver.app.bootstrap import Recovered
-from kvserver.member.disk.worker_thread import WorkerThread
+from kvserver.app.restored_data import restored_digest
+from kvserver.member.disk.interfaces import LogThread
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.rafthttp.directories import new_directory_id
+from kvserver.rafthttp.admission.facts import new_directory_id
 from kvserver.storage.bbolt.restore import FIRST_TERM
-from kvserver.storage.directory_file import read_directory_ids, write_directory_ids
+from kvserver.storage.directory_file import DirectoryRecord, read_directories, write_directories
 from kvserver.storage.filesystem import FileSystem
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryStore:
-    """The file `keydeck.directories` in the locked `directory`."""
+    """The `DirectoryRecord` in the locked `directory`."""
 
     fs: FileSystem
     directory: str
     clock: Clock
     log: Logger
 
-    def load(self, recovered: Recovered) -> dict[int, int]:
-        """Return the stored IDs. A directory without an ID gets one only if it has never seen an
+    def load(self, recovered: Recovered) -> DirectoryRecord:
+        """Return the stored record. A directory without an ID gets one only if it has never seen an
         election, which means that it is new or restored. Blocks, and raises `OSError`."""
-        ids = {} if recovered.was_empty else read_directory_ids(self.fs, self.directory)
-        if recovered.member_id not in ids and recovered.raft_storage.hard_state.term <= FIRST_TERM:
-            ids = {recovered.member_id: new_directory_id(self.clock.wall())}
-            write_directory_ids(self.fs, self.directory, ids)
-        return ids
+        member_id = recovered.member_id
+        record = DirectoryRecord({})
+        if not recovered.was_empty:
+            record = read_directories(self.fs, self.directory)
+        log = recovered.raft_storage
+        if member_id not in record.ids and log.hard_state.term <= FIRST_TERM:
+            # A joining member learns the digest from the others.
+            digest = restored_digest(recovered) if log.last_index else None
+            ids = {member_id: new_directory_id(self.clock.wall())}
+            record = record._replace(ids=ids, digest=digest)
+            write_directories(self.fs, self.directory, record)
+        return record
 
     def renew(self, member_id: int) -> None:
-        """Give the directory a new ID. The peers' IDs stay, because they identify the members that
-        may be told of their removal. Blocks, and raises `OSError`."""
-        ids = read_directory_ids(self.fs, self.directory)
-        ids[member_id] = new_directory_id(self.clock.wall())
-        write_directory_ids(self.fs, self.directory, ids)
+        """Begin a new history with this directory, for a forced start. The peers' IDs stay, because
+        they identify the members that may be told of their removal. Blocks, and raises
+        `OSError`."""
+        record = read_directories(self.fs, self.directory)
+        record = record._replace(
+            ids={**record.ids, member_id: new_directory_id(self.clock.wall())},
+            generation=record.generations.get(member_id, 0),
+            digest=None,
+        )
+        write_directories(self.fs, self.directory, record)
 
-    async def save(self, thread: WorkerThread, ids: Mapping[int, int]) -> None:
+    async def save(self, thread: LogThread, record: DirectoryRecord) -> None:
+        """Write `record` in `thread`. Raises `OSError`."""
+        failures: list[OSError] = []
+
         def write() -> None:
             try:
-                write_directory_ids(self.fs, self.directory, ids)
+                write_directories(self.fs, self.directory, record)
             except OSError as error:
-                # Continue, so that a full disk doesn't cut the member off. It keeps the IDs in
-                # memory, and its peers send them again after a restart.
                 self.log.warn("failed to store the IDs of the data directories", error=str(error))
+                failures.append(error)
 
         written = asyncio.Event()
         thread.submit(write, lambda _: written.set())
         await written.wait()
+        if failures:
+            raise failures[0]

@@ -9,8 +9,7 @@ that has just made a linearizable read. The peer must
 
 - list this member with client URLs, which only the member itself publishes;
 - have at least this member's revision;
-- have at least this member's commit index, and the same `history_id`, which is a checksum of the
-  cluster's first request (Keydeck only);
+- have at least this member's commit index, and know the same data directories (Keydeck only);
 - have this member's last intact key-value record, unless that record is compacted (Keydeck only);
 - have the same HashKV at the last revision before the damage, unless that revision is compacted."""
 
@@ -26,11 +25,11 @@ from google_crc32c import extend as extend_crc
 from kvserver.errors import DamagedLog, FatalError
 from kvserver.member.applying.apply_loop import ApplyLoop
 from kvserver.membership import Member
-from kvserver.raft.rawnode import RawNode
+from kvserver.rafthttp.admission.facts import InvalidFacts, facts_of
+from kvserver.rafthttp.admission.rule import Own, find_conflict
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rpc.peers.peer_hashes import (
     APPLIED_HEADER,
-    HISTORY_HEADER,
     LOG_HEADER,
     RECORD_HEADER,
     SIZE_HEADER,
@@ -61,38 +60,17 @@ class HistoryMismatch(Exception):
     """The other members lack a part of this member's history. The message names that part."""
 
 
-def history_id(node: RawNode, apply_loop: ApplyLoop) -> int:
-    """Return a number that tells apart two clusters with the same IDs, or 0 if it is unknown.
-
-    The number is the CRC of the cluster's first request, whose request ID contains the time. It is
-    known only if that request is applied and still in the log. Term 1 is skipped, because its
-    entries only bootstrap the cluster."""
-    log = node.storage
-    compacted_term = node.term_at(log.first_index - 1) or 0
-    if compacted_term > 1:
-        return 0
-    entries = log.slice(log.first_index, log.last_index)
-    first = next((entry for entry in entries if entry.term > 1 and entry.data), None)
-    if first is None or first.index > apply_loop.applied_index:
-        return 0
-    return int(extend_crc(0, first.data))
-
-
 def check_repaired(
-    node: RawNode, apply_loop: ApplyLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
+    apply_loop: ApplyLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
 ) -> None:
     """Check that a repaired member has got its data back.
 
-    Raises `FatalError` if the member has fewer entries than before the repair, or if its entries
-    come from another cluster. That happens if the other members were replaced during the repair.
-    The failure is recorded with `save`, so that later starts fail too.
+    Raises `FatalError` if the member has fewer entries than before the repair. That happens if the
+    other members were replaced during the repair. The failure is recorded with `save`, so that
+    later starts fail too.
 
     The caller must first make a linearizable read, so that this member has caught up."""
-    if not record.lost_index:
-        return
-    history = history_id(node, apply_loop)
-    has_other_id = history != 0 and record.history_id not in (0, history)
-    if apply_loop.applied_index < record.lost_index or has_other_id:
+    if apply_loop.applied_index < record.lost_index:
         save(record._replace(lost_index=UNREACHABLE_INDEX))
         raise FatalError(
             "the other members have lost this member's history during its repair. Its data is in "
@@ -145,17 +123,17 @@ class KnownHistory:
         )
 
     async def compare(
-        self, client: HttpClient, url: str, record: MemberRecord, own: Member
+        self, client: HttpClient, url: str, own: Own, listed: Member
     ) -> tuple[int, int]:
-        """Check that the peer at `url` has all of this member's known history. `own` is this
+        """Check that the peer at `url` has all of this member's known history. `listed` is this
         member's entry in the peer's member list.
 
         Returns the sizes in bytes of the peer's database and of the log that it would send. Both
         are 0 if the peer is etcd. Raises `HistoryMismatch` if the peer lacks data, and
         `PeerUnreachable` if it gives no usable response."""
-        if not own.client_urls:
+        if not listed.client_urls:
             raise HistoryMismatch("this member has never run in the other members' cluster")
-        cluster_id = record.cluster_id
+        cluster_id = own.facts.cluster_id
         last_key, last_value = self.last_record
         last_crc = extend_crc(0, last_value)
         # Ask for the revision -1, so that the peer reports its state without computing a hash.
@@ -165,8 +143,7 @@ class KnownHistory:
             applied = int(response.headers.get(APPLIED_HEADER, self.commit_index))
             size_bytes = int(response.headers.get(SIZE_HEADER, 0))
             log_bytes = int(response.headers.get(LOG_HEADER, 0))
-            history = int(response.headers.get(HISTORY_HEADER, 0))
-            if history and record.history_id not in (0, history):
+            if find_conflict(own, facts_of(response.headers)):
                 raise HistoryMismatch(
                     "the other members' cluster was founded again, with the same IDs but new data"
                 )
@@ -191,7 +168,10 @@ class KnownHistory:
                 own_hash = await asyncio.to_thread(self.hash, peer.compact_revision)
                 if own_hash not in (None, peer.hash):
                     raise HistoryMismatch(f"the other members' keys differ at revision {revision}")
-        except ValueError as error:  # e.g. after a compaction between the two requests
+        except (
+            ValueError,
+            InvalidFacts,
+        ) as error:  # e.g. after a compaction between the two requests
             raise PeerUnreachable(f"{url}: {error}") from None
         return size_bytes, log_bytes
 

@@ -12,7 +12,7 @@ import re
 import socket
 from collections.abc import AsyncIterator, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -64,6 +64,34 @@ class Listeners:
 
     # -- listening
 
+    def check_ports(self) -> None:
+        """Raise `FatalError` if an address can't be used. A member checks that before it contacts
+        its peers, so that a failed first start leaves no trace in the cluster. Blocks."""
+        config = self._config
+
+        async def check() -> None:
+            with ExitStack() as sockets:
+                for urls in (
+                    config.listen_peer_urls,
+                    config.listen_client_urls,
+                    config.listen_client_http_urls,
+                    config.listen_metrics_urls,
+                ):
+                    for address, (url, *_) in (await _group_by_address(urls)).items():
+                        try:
+                            if isinstance(address, str):
+                                os.stat(os.path.dirname(address) or ".")
+                                continue
+                            bound = await bound_socket(
+                                *address, reuse_port=config.socket_reuse_port
+                            )
+                            sockets.enter_context(bound).listen()
+                        except OSError as error:
+                            raise _cannot_listen(url, error) from None
+
+        with ThreadPoolExecutor(1) as thread:  # the member's own loop is blocked during startup
+            thread.submit(asyncio.run, check()).result()
+
     def reserve_peer_ports(self) -> None:
         """Open the TCP ports for peers while the member is still starting. Their connections wait
         until `listen_to_peers` takes the sockets over. Blocks."""
@@ -107,9 +135,10 @@ class Listeners:
         await self._listen(transport, urls, self._client_port_tls, "metrics", serve_grpc=False)
 
     @asynccontextmanager
-    async def repairing(self, app: RepairApp) -> AsyncIterator[None]:
+    async def repairing(self, app: RepairApp, *, has_metrics: bool = True) -> AsyncIterator[None]:
         """Serve `app`, the status of a repair, on the client and metrics URLs until the block ends.
-        Only HTTP/1 is offered, so gRPC clients fail to connect and use another member."""
+        Only HTTP/1 is offered, so gRPC clients fail to connect and use another member. Without
+        `has_metrics`, the metrics URLs are left out, because they are already served."""
         config = self._config
         settings = self._client_settings()
         tls: ServerTls | None = None
@@ -119,7 +148,7 @@ class Listeners:
         urls = (
             *config.listen_client_urls,
             *config.listen_client_http_urls,
-            *config.listen_metrics_urls,
+            *(config.listen_metrics_urls if has_metrics else ()),
         )
         try:
             await self._listen(transport, urls, tls, "repair status", serve_grpc=False)

@@ -9,6 +9,8 @@ Every kind of damage is repaired in the same way:
 4. It starts again with an empty log and its old ID. The leader sends it all data, as it would to a
    new member.
 
+A refill (rafthttp/newcomer.py) uses steps 3 and 4 for a directory that is empty or outdated.
+
 `raft.Config.lost_term` explains how raft stays safe although the member has lost its votes and
 entries."""
 
@@ -32,22 +34,32 @@ from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.platform.system import BAD_SECTOR
+from kvserver.rafthttp.admission.facts import Facts, Stage
+from kvserver.rafthttp.admission.rule import Own
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import members_of
 from kvserver.rafthttp.new_term import end_term, has_quorum
+from kvserver.rafthttp.newcomer import Refill
 from kvserver.storage.backend.intact_rows import scan_table
 from kvserver.storage.datadir import DataDir, data_directories, data_files
+from kvserver.storage.directory_file import read_directories, write_directories
 from kvserver.storage.filesystem import (
     FileSystem,
     closing_handle,
     file_bytes,
     write_file,
 )
-from kvserver.storage.member_record import MemberRecord, Repair, read_record, write_record
+from kvserver.storage.member_record import (
+    WHOLE_DIRECTORY,
+    MemberRecord,
+    Repair,
+    read_record,
+    write_record,
+)
 from kvserver.storage.wal.end_file import END_NAME, WalEnd, read_end, write_end
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
-from kvserver.storage.wal.segment import DAMAGED_SUFFIX, NEXT_NAMES
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, NEXT_NAMES, SET_ASIDE_SUFFIX
 from kvserver.storage.wal.wal import Wal
 
 DAMAGE = (DamagedDatabase, DamagedLog)
@@ -105,6 +117,31 @@ class SelfRepair:
             end = self._record_repair_start(record, end)
         self._replace_files(record, end)
 
+    def refill(self, refill: Refill) -> None:
+        """Prepare the data directory for a start that gets all data from the leader, after the
+        other members have let this member in. Raises `FatalError`, and changes nothing, if the disk
+        is too full."""
+        fs = self.fs
+        directory = self.layout.member
+        record = read_record(fs, directory)
+        assert record is not None, "every start writes the record"
+        self._check_disks(0, 0, "this member needs the data of the other members")
+        repairs = (*record.repairs, Repair(self.clock.wall(), WHOLE_DIRECTORY))[-REPAIRS_MAX:]
+        record = with_members(record, refill.members)._replace(repairs=repairs, lost_index=0)
+        # After a crash, the old generation keeps the old files out of the cluster.
+        old_generation = read_directories(fs, directory).generation
+        write_directories(fs, directory, refill.record._replace(generation=old_generation))
+        write_record(fs, directory, record)
+        marker = WalEnd(DISCARDING, 0, refill.lost_term, lost_term=refill.lost_term)
+        write_end(fs, directory, marker)
+        if not refill.had_data:
+            for path in data_files(fs, self.layout):
+                if not path.endswith(DAMAGED_SUFFIX):
+                    fs.unlink(path)
+        self._replace_files(record, marker)
+        write_directories(fs, directory, refill.record)
+        self.log.warn("this member had an empty or outdated data directory, and is refilled")
+
     def _refuse_other_wal_directory(self, record: MemberRecord, reason: str) -> None:
         """Raise `FatalError` if --wal-dir has changed. A wrong directory looks like a lost log, and
         may hold the log of another member."""
@@ -117,7 +154,11 @@ class SelfRepair:
 
     def _refuse_repeated_damage(self, record: MemberRecord, reason: str) -> None:
         since = self.clock.wall() - REPAIR_PERIOD_DAYS * 86_400
-        recent_repairs = [repair for repair in record.repairs if repair.wall_seconds > since]
+        recent_repairs = [
+            repair
+            for repair in record.repairs
+            if repair.wall_seconds > since and repair.part != WHOLE_DIRECTORY
+        ]
         if len(recent_repairs) >= REPAIRS_MAX:
             raise DamagedData(
                 f"{reason}. This member was already repaired {REPAIRS_MAX} times in "
@@ -174,12 +215,15 @@ class SelfRepair:
             cluster_id, members = listing
             if cluster_id != record.cluster_id:
                 return ()
-            own = next((member for member in members if member.id == record.member_id), None)
-            if own is None:
+            listed = next((member for member in members if member.id == record.member_id), None)
+            if listed is None:
                 raise HistoryMismatch(
                     "this member was removed, or never belonged to the other members' cluster"
                 )
-            database_bytes, log_bytes = await history.compare(self.client, url, record, own)
+            directories = read_directories(self.fs, self.layout.member)
+            facts = Facts(record.member_id, cluster_id, Stage.MEMBER, directories)
+            own = Own(facts, [member.id for member in members if not member.is_learner])
+            database_bytes, log_bytes = await history.compare(self.client, url, own, listed)
         except PeerUnreachable:
             return ()
         except HistoryMismatch as error:
@@ -272,29 +316,42 @@ class SelfRepair:
         return marker
 
     def _replace_files(self, record: MemberRecord, marker: WalEnd) -> None:
-        """Rename the WAL and the database to *.damaged, and create an empty WAL. It is safe to call
-        this again after a crash."""
+        """Rename the WAL and the database, and create an empty WAL. It is safe to call this again
+        after a crash."""
         fs = self.fs
         write_record(fs, self.layout.member, record._replace(lost_term=marker.lost_term))
+        suffix = _suffix_of_old_files(record)
         for path in data_files(fs, self.layout):
-            if fs.exists(path + DAMAGED_SUFFIX):
+            if fs.exists(path + suffix):
                 fs.unlink(path)  # an interrupted attempt has created it
             elif not path.endswith(DAMAGED_SUFFIX):
-                fs.rename(path, path + DAMAGED_SUFFIX)
+                fs.rename(path, path + suffix)
         self._sync_directories()
         metadata = encode_metadata(WalMetadata(record.member_id, record.cluster_id))
         Wal.create(
             fs, self.layout.wal, metadata, segment_bytes=self.segment_bytes, allows_other_files=True
         ).close()
         write_end(fs, self.layout.member, marker._replace(sequence=0))
-        self.log.warn(
-            "renamed this member's old log and database; they are kept until the next repair",
-            paths=[
-                f"{directory}/*{DAMAGED_SUFFIX}"
-                for directory in data_directories(self.fs, self.layout)
-            ],
-        )
+        paths = [
+            f"{directory}/*{suffix}"
+            for directory in data_directories(fs, self.layout)
+            if any(name.endswith(suffix) for name in fs.listdir(directory))
+        ]
+        if paths:
+            until = "the next repair" if suffix == DAMAGED_SUFFIX else "you delete them"
+            self.log.warn(
+                f"renamed this member's old log and database; they are kept until {until}",
+                paths=paths,
+            )
 
     def _sync_directories(self) -> None:
         for directory in data_directories(self.fs, self.layout):
             self.fs.sync_dir(directory)
+
+
+def _suffix_of_old_files(record: MemberRecord) -> str:
+    """Return what the latest repair appends to the names of the old files. Those of a refill are
+    intact, so they get names that no later repair deletes."""
+    if record.repairs and record.repairs[-1].part == WHOLE_DIRECTORY:
+        return f".{record.repairs[-1].wall_seconds:.3f}{SET_ASIDE_SUFFIX}"
+    return DAMAGED_SUFFIX

@@ -19,11 +19,12 @@ from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recove
 from kvserver.app.convert import Limits, from_etcd, reconstruct_record
 from kvserver.app.core import Core, Dependencies
 from kvserver.app.directory_store import DirectoryStore
+from kvserver.app.forced_marker import ForcedMarker
 from kvserver.app.listeners import Listeners
 from kvserver.app.new_cluster import new_cluster_from, other_peer_urls
+from kvserver.app.pause import Paused
 from kvserver.app.replay import raise_revision_if_requested
 from kvserver.app.services import Services, client_traffic
-from kvserver.app.start_markers import StartMarkers
 from kvserver.app.systemd import notify_ready
 from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
@@ -53,10 +54,11 @@ from kvserver.platform.compiled import is_compiled
 from kvserver.platform.scheduler import Scheduler
 from kvserver.platform.url_resolution import local_host
 from kvserver.raft.errors import DIVERGED
-from kvserver.rafthttp.directories import Directories
+from kvserver.rafthttp.admission.gate import Gate
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
+from kvserver.rafthttp.newcomer import Newcomer
 from kvserver.rafthttp.running_cluster import FoundingRefused, refuse_if_quorum
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_files import AuthorFiles
@@ -90,6 +92,7 @@ class MemberServer:
         self._clock = clock or SystemClock()
         self._fs = RealFileSystem(syncs=not config.unsafe_no_fsync, log=log)
         self._fatal: asyncio.Future[None] = loop.create_future()
+        self._admission: asyncio.Task[None] | None = None
         self._layout = DataDir.at(config.data_dir, config.wal_dir)
         directories = (self._layout.root, self._layout.member)
         new_directories = [path for path in directories if not self._fs.exists(path)]
@@ -100,8 +103,9 @@ class MemberServer:
         try:
             self._listeners = Listeners(config, self._clock, log)
             on_failure.callback(self._listeners.release_peer_ports)
+            self._listeners.check_ports()
             is_new_or_restored = read_record(self._fs, self._layout.member) is None
-            self._markers = StartMarkers(self._fs, self._layout)
+            self._forced = ForcedMarker(self._fs, self._layout)
             self._recovered = self._recover()
             if is_new_or_restored:
                 # A restore reuses revisions, so older records would name the wrong authors.
@@ -128,7 +132,6 @@ class MemberServer:
 
     def _recover(self) -> Recovered:
         config = self._config
-        self._markers.refuse_emptied_founder()
         if config.force_new_cluster:
             self._check_forced_start()
         else:
@@ -154,9 +157,7 @@ class MemberServer:
             self._log,
         )
         raise_revision_if_requested(recovered, config, self._log)
-        self._markers.record_start(
-            is_forced=config.force_new_cluster, was_empty=recovered.was_empty
-        )
+        self._forced.record_start(is_forced=config.force_new_cluster)
         # The file `diverged` keeps a member stopped, so that no leader overwrites entries that only
         # this member has. After --force-new-cluster there is no other member, so remove the file.
         if self._fs.exists(self._layout.diverged):
@@ -181,13 +182,14 @@ class MemberServer:
             refuse_if_quorum(record, other_peer_urls(config), self._listeners.peer_client, own_urls)
         except FatalError:
             # A supervisor repeats this start, which must not succeed when the others are down.
-            self._markers.record_start(is_forced=True, was_empty=False)
+            self._forced.record_start(is_forced=True)
             raise
 
     def _begin_new_history(self, member_id: int, removes_members: bool) -> None:
         """Separate this member from all that know its directory, including the members of an
         earlier recovery from a copy of it."""
-        self._markers.admit_forced_start(removes_members=removes_members)
+        if removes_members:
+            self._forced.refuse_forgotten_flag()
         self._directory_store.renew(member_id)
 
     def _build(self) -> None:
@@ -240,15 +242,17 @@ class MemberServer:
     ) -> PeerNetwork:
         loop = self._loop
         store = self._directory_store
-        directories = Directories(
+        self._gate = Gate(
             identity.member_id,
+            identity.cluster_id,
             store.load(self._recovered),
+            node=lambda: self._core.member.node,
             membership=membership,
-            term=lambda: self._core.member.node.term,
+            clock=self._clock,
             save=partial(store.save, self._wal_thread),
-            on_replaced=self._stop_if_emptied,
+            events=self,
         )
-        identity = identity._replace(directories=directories)
+        identity = identity._replace(gate=self._gate)
         client = HttpClient(
             loop,
             self._listeners.peer_client,
@@ -269,25 +273,13 @@ class MemberServer:
             log=self._log,
             read_seconds_max=self._config.raft_read_timeout,
             write_seconds_max=self._config.raft_write_timeout,
-            on_foreign_peer=self._stop_if_emptied_founder,
         )
 
-    def _stop_if_emptied_founder(self, peer_urls: str) -> None:
-        """Handle a member of another cluster that asks for this member's ID. A founder whose
-        cluster has grown continues, because adding members shows that the cluster is intended."""
-        membership = self._core.state.membership
-        has_grown = len(membership.known_members()) > 1 or membership.removed()
-        if not has_grown:
-            self._stop_for_former_peer(peer_urls)
+    def superseded(self, member_id: int) -> None:
+        self._core.network.reconnect(member_id)
 
-    def _stop_if_emptied(self, peer_id: int) -> None:
-        """Handle a member that knows this member with an older data directory."""
-        if peer := self._core.network.peer(peer_id):
-            self._stop_for_former_peer(",".join(peer.urls.all))
-
-    def _stop_for_former_peer(self, peer_urls: str) -> None:
-        if self._markers.is_founder and not self._fatal.done():
-            self._set_fatal_error(self._markers.record_former_peer(peer_urls))
+    def asked_by_earlier_cluster(self, peer_urls: str) -> None:
+        self._set_fatal_error(Paused(self._gate.own(), peer_urls))
 
     def _local_host(self) -> str:
         """Return the source address for connections to peers: the advertised peer address if the
@@ -331,20 +323,11 @@ class MemberServer:
         listening_since = self._clock.monotonic()
         freeze_gc()
         is_repairing = self._core.member.node.is_repairing
-        async with AsyncExitStack() as repair:
-            if is_repairing:
-                app = RepairApp(self._recovered.member_id, self._repair_progress)
-                await repair.enter_async_context(self._listeners.repairing(app))
-            self._core.start()
-            services.start()
-            self._start_maintenance()
-            if not is_repairing:  # /livez and /metrics don't wait for a quorum
-                await self._listeners.listen_to_monitoring(services.monitoring)
-            await self.wait(self._core.cluster.published)
-        if self._recovered.has_founded_alone:
+        await self._join_cluster()
+        if self._gate.own().is_founder:
             listened_seconds = self._clock.monotonic() - listening_since
             await asyncio.sleep(self._limits.founder_seconds - listened_seconds)
-            await self.wait(self._core.cluster.published)  # raises if a former peer has asked
+            await self.wait(self._core.cluster.published)  # raises if an earlier cluster has asked
         if self._removed.done():
             return
         self._log.info(
@@ -363,6 +346,47 @@ class MemberServer:
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)
 
+    async def _join_cluster(self) -> None:
+        """Start raft, and wait until this member has published itself. If that needs a repair or
+        the other members' admission, the client ports report the progress meanwhile."""
+        config = self._config
+        published = self._core.cluster.published
+        is_repairing = self._core.member.node.is_repairing
+        newcomer = Newcomer(
+            self._gate,
+            self._core.network,
+            other_peer_urls(config),
+            self._log,
+            may_refill=config.self_repair,
+        )
+
+        def progress() -> RepairProgress:
+            return self._repair_progress()._replace(
+                is_repairing=is_repairing or bool(newcomer.reason), waiting_reason=newcomer.reason
+            )
+
+        app = RepairApp(self._recovered.member_id, progress)
+        async with AsyncExitStack() as status:
+            if is_repairing:
+                await status.enter_async_context(self._listeners.repairing(app))
+            self._core.start()
+            self._services.start()
+            self._start_maintenance()
+            self._admission = self._loop.create_task(self._run_newcomer(newcomer))
+            if not is_repairing:  # /livez and /metrics don't wait for a quorum
+                await self._listeners.listen_to_monitoring(self._services.monitoring)
+                await self.wait(published, newcomer.has_waited)
+                if not published.done():
+                    client_ports = self._listeners.repairing(app, has_metrics=False)
+                    await status.enter_async_context(client_ports)
+            await self.wait(published)
+
+    async def _run_newcomer(self, newcomer: Newcomer) -> None:
+        try:
+            await newcomer.run()
+        except Exception as error:
+            self._set_fatal_error(error)
+
     @property
     def is_being_repaired(self) -> bool:
         """Whether this member's repair is unfinished, and it knows a leader that can send the
@@ -374,7 +398,6 @@ class MemberServer:
         node = self._core.member.node
         stats = self._core.network.stats.values()
         return RepairProgress(
-            is_repairing=True,
             received_bytes=sum(peer.received_bytes for peer in stats),
             pending_entries=max(node.last_replayed_index, node.committed) - node.applied_index,
         )
@@ -428,6 +451,8 @@ class MemberServer:
         seconds_left = ends_at - self._clock.monotonic()
         drain_seconds_min = min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)
         await services.clients.drain(max(seconds_left, drain_seconds_min))
+        if self._admission is not None:
+            self._admission.cancel()
         self._core.cluster.stop()
         services.stop_peers()
         await services.peers.drain(0)

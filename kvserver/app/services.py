@@ -163,7 +163,7 @@ class Services:
         self._tracing = Tracing(config, deps.log) if config.enable_distributed_tracing else None
         methods = list(self._methods())
         self.clients = self._client_transport(methods, client_limits(limits, config))
-        self.peers = self._peer_transport(self._make_peer_app(core), deps, limits)
+        self.peers = self._peer_transport(self._make_peer_app(), deps, limits)
         self.corruption = self._make_corruption_checks()
         self.monitoring = self._monitoring_transport(deps, limits)
         self._register_metrics(core, methods)
@@ -467,7 +467,7 @@ class Services:
             self._log,
         )
 
-    def _make_peer_app(self, core: Core) -> PeerApp:
+    def _make_peer_app(self) -> PeerApp:
         member = self._member
         raft = RaftHttp(self._network, self._snapshot_receiver, self._clock)
         return PeerApp(
@@ -482,7 +482,6 @@ class Services:
             self._leases,
             raft,
             self.monitoring_app,
-            lambda: core.recovered.record.history_id,
         )
 
     # -- the ports

@@ -117,7 +117,8 @@ _define_flags(
     ("author-log-retention", DURATION, "0s",
      "Maximum age of the records in the author log; 0 means no limit."),
     ("self-repair", BOOL, "true",
-     "Replace damaged files with the data of the other members, instead of stopping."),
+     "Replace damaged files, or an empty or outdated data directory, with the data of the other "
+     "members, instead of stopping."),
     ("auto-defrag", BOOL, "true",
      "Defragment automatically when most of the database is free space, or to resolve a NOSPACE "
      "alarm. The alarm is then cleared."),

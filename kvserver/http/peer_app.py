@@ -31,7 +31,6 @@ from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.peers.peer_hashes import (
     APPLIED_HEADER,
-    HISTORY_HEADER,
     LOG_HEADER,
     RECORD_HEADER,
     SIZE_HEADER,
@@ -71,7 +70,6 @@ class PeerApp:
         leases: LeaseService,
         raft: RaftHttp,
         version: Handler,
-        history_id: Callable[[], int],
     ) -> None:
         self._runtime = runtime
         self._node = node
@@ -86,7 +84,6 @@ class PeerApp:
         self._changes = changes
         self._leases = leases
         self._raft = raft
-        self._history_id = history_id
         self._routes: dict[str, Handler] = {
             "/version": version,
             "/members": self._members,
@@ -239,11 +236,11 @@ class PeerApp:
             **JSON_HEADERS,
             APPLIED_HEADER: str(self._apply_loop.applied_index),
             SIZE_HEADER: str(self._store.backend.size_in_use_bytes),
-            HISTORY_HEADER: str(self._history_id()),
         }
         # Before its repair, a damaged member requests revision -1, because it needs no hash.
         if revision < 0:
             headers[LOG_HEADER] = str(replay_bytes(self._node))
+            headers |= self._identity.response_headers()
         if len(revision_key) in REVISION_KEY_LENGTHS:
             rows = self._store.backend.scan(revision_key, revision_key + b"\0", 1)
             record = b""

@@ -1,6 +1,6 @@
-"""Health checks and metrics of a member that is damaged or repairing itself, and so serves no
-clients (docs/guides/damage.md). Liveness checks pass, so that no supervisor restarts the member.
-Readiness checks fail."""
+"""Health checks and metrics of a member that is damaged, repairs itself or waits to be let in, and
+so serves no clients (docs/guides/damage.md). Liveness checks pass, so that no supervisor restarts
+the member. Readiness checks fail."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ class RepairProgress(NamedTuple):
     """Whether the member still has its damaged files, and takes no part in raft."""
     received_bytes: int = 0
     pending_entries: int = 0
+    waiting_reason: str = ""
+    """Why the member may not work with the others, and what ends that (rafthttp/admission)."""
 
 
 def register_repair(registry: Registry, read: Callable[[], RepairProgress]) -> None:
@@ -44,12 +46,19 @@ def register_repair(registry: Registry, read: Callable[[], RepairProgress]) -> N
         "Known Raft entries that the current repair still has to apply.",
         lambda: read().pending_entries,
     )
+    registry.labelled(
+        "keydeck_admission_waiting",
+        "gauge",
+        "1 while this member waits or pauses because of its data directory. Missing otherwise.",
+        lambda: [({"reason": reason}, 1) for reason in [read().waiting_reason] if reason],
+    )
 
 
 class RepairApp:
     """Answers all HTTP requests on the client and metrics ports during a repair."""
 
     def __init__(self, member_id: int, read: Callable[[], RepairProgress]) -> None:
+        self._read = read
         self._registry = Registry()
         labels = {"server_id": format_id(member_id)}
         self._registry.labelled("etcd_server_id", "gauge", "Member ID.", lambda: [(labels, 1)])
@@ -61,7 +70,8 @@ class RepairApp:
         if request.path.split("/")[1:2] == ["livez"]:
             return text_response(200, "ok")
         if request.path != "/health":
-            return text_response(503, "this member is repairing itself")
+            reason = self._read().waiting_reason
+            return text_response(503, reason or "this member is repairing itself")
         # Liveness probes from before /livez existed use /health?serializable=true.
         if request.parameters().get("serializable") == ["true"]:
             return HttpResponse(200, TEXT_HEADERS, b'{"health":"true","reason":""}')

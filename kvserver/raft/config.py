@@ -44,6 +44,10 @@ class Config:
       in a term after `lost_term` is certain to contain them (thesis §3.6.1). So the member votes
       only for candidates with such a log, and campaigns only after it has applied an entry of such
       a term."""
+    only_other_voter: int = 0
+    """The other voter, if this member has discarded its log as one of two voters. That voter has
+    every committed entry, but can't begin a later term alone. So it gets this member's vote even if
+    its log ends in `lost_term` or earlier."""
 
     def __post_init__(self) -> None:
         assert self.id > 0, "a member's ID must be positive"

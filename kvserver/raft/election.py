@@ -143,10 +143,12 @@ def handle_vote_request(raft: Raft, message: Message) -> None:
         or (raft.vote == NO_ID and raft.leader == NO_ID)
         or (is_pre_vote and message.term > raft.term)
     )
+    has_lost_entries = (
+        not raft.may_lack_lost_entries(message.log_term)
+        or message.from_ == raft.config.only_other_voter
+    )
     granted = (
-        may_vote
-        and raft.log.is_up_to_date(message.index, message.log_term)
-        and not raft.may_lack_lost_entries(message.log_term)
+        may_vote and raft.log.is_up_to_date(message.index, message.log_term) and has_lost_entries
     )
     raft.send(
         Message(

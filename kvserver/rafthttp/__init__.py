@@ -13,7 +13,8 @@ kinds of streams in each direction make four long-lived connections for each pai
     frames.py           the encoding of both kinds of streams
     http_client.py      the HTTP client for all requests to other members
     identity.py         identity of members in headers, and its checks
-    directories.py      refuses a member whose data directory was replaced
+    admission/          decides which members may work together
+    newcomer.py, witness.py    the two sides of letting a new data directory in
     server.py           the peer port's /raft endpoints
     snapshot_sender.py, snapshot_receiver.py   send and receive whole databases
     row_frames.py       the format of a database that is sent between Keydeck members

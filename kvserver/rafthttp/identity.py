@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvserver.membership.ids import format_id
-from kvserver.rafthttp.directories import Directories
+from kvserver.rafthttp.admission.facts import facts_of
+from kvserver.rafthttp.admission.gate import Gate
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 CLUSTER_VERSION_MIN = "3.0.0"
@@ -32,7 +33,7 @@ class Identity(NamedTuple):
     member_id: int
     cluster_id: int
     peer_urls: tuple[str, ...] = ()
-    directories: Directories | None = None
+    gate: Gate | None = None
     """None unless the member is running."""
 
     def request_headers(self, to: int | None = None) -> dict[str, str]:
@@ -43,7 +44,7 @@ class Identity(NamedTuple):
             "X-Min-Cluster-Version": CLUSTER_VERSION_MIN,
             "X-Etcd-Cluster-ID": format_id(self.cluster_id),
             "X-PeerURLs": ",".join(self.peer_urls),
-            **(self.directories.header() if self.directories else {}),
+            **(self.gate.facts().headers() if self.gate else {}),
         }
         if to is not None:
             headers["X-Raft-To"] = format_id(to)
@@ -55,7 +56,7 @@ class Identity(NamedTuple):
         return {
             "X-Etcd-Cluster-ID": format_id(self.cluster_id),
             "X-Server-Version": SERVER_VERSION,
-            **(self.directories.header() if self.directories else {}),
+            **(self.gate.facts().headers() if self.gate else {}),
         }
 
     def check(self, headers: Mapping[str, str]) -> None:
@@ -71,19 +72,24 @@ class Identity(NamedTuple):
             raise PeerRequestRejected(412, "incompatible version")
         self.check_cluster(headers)
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether this member must not exchange raft messages with any peer."""
+        return self.gate is not None and self.gate.is_closed
+
     def admit(self, headers: Mapping[str, str]) -> bool:
-        """Check and remember the directory IDs in a request or a response from this cluster. Return
-        whether the peer's messages may be used at once, or only after `store`. Raises
-        `DirectoryMismatch`."""
-        if not self.directories or headers.get("x-etcd-cluster-id") != format_id(self.cluster_id):
+        """Check the sender of a request or a response from this cluster, and learn from it. Return
+        whether its messages may be used at once, or only after `store`. Raises `NotAdmitted` or
+        `InvalidFacts`."""
+        if not self.gate or headers.get("x-etcd-cluster-id") != format_id(self.cluster_id):
             return True
-        self.directories.admit(headers)
-        return self.directories.is_stored
+        self.gate.admit(facts_of(headers))
+        return self.gate.is_stored
 
     async def store(self) -> None:
-        """Wait until the admitted directory IDs are on disk."""
-        if self.directories:
-            await self.directories.store()
+        """Wait until what `admit` has learned is on disk."""
+        if self.gate:
+            await self.gate.store()
 
     def check_cluster(self, headers: Mapping[str, str]) -> None:
         """Raise `PeerRequestRejected` unless the request has this cluster's ID."""

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from kvserver.limits import PEER_HEARTBEAT_SECONDS, PEER_IO_SECONDS_MIN, PEER_STABLE_SECONDS
-from kvserver.membership import Membership
+from kvserver.membership import Member, Membership
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -28,7 +28,7 @@ from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.joining import members_of
-from kvserver.rafthttp.peer import Peer, PeerContext, RaftHandler
+from kvserver.rafthttp.peer import MESSAGE, Peer, PeerContext, RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls, is_peer_url
 from kvserver.rafthttp.pipeline import Pipeline
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
@@ -53,11 +53,9 @@ class PeerNetwork:
         log: Logger,
         read_seconds_max: float = PEER_IO_SECONDS_MIN,
         write_seconds_max: float = PEER_IO_SECONDS_MIN,
-        on_foreign_peer: Callable[[str], None] = lambda urls: None,
     ) -> None:
         """A peer stream is closed and reopened if reading stalls for `read_seconds_max`, or if
-        writing stalls for `write_seconds_max`. `on_foreign_peer` gets the URLs of a member of
-        another cluster that asks for this member's ID."""
+        writing stalls for `write_seconds_max`."""
         self.identity = identity
         self.client = client
         self.stats: dict[int, PeerStats] = {}
@@ -68,7 +66,6 @@ class PeerNetwork:
         self._clock = clock
         self._membership = membership
         self._raft = raft
-        self._on_foreign_peer = on_foreign_peer
         self._snapshots = snapshots
         timeouts = stream_timeouts(read_seconds_max, write_seconds_max)
         self._context = PeerContext(
@@ -78,11 +75,14 @@ class PeerNetwork:
         self._remotes: dict[int, Pipeline] = {}
         self._checked_senders: set[int] = set()
         self._is_stopped = False
+        self._is_before_election = False
         self._timer: asyncio.TimerHandle | None = None
 
     # -- peers
 
     def start(self) -> None:
+        gate = self.identity.gate
+        self._is_before_election = gate is not None and not gate.is_binding
         self._health_checker.start()
         self._timer = self._loop.call_later(PEER_HEARTBEAT_SECONDS, self._heartbeat)
 
@@ -128,13 +128,31 @@ class PeerNetwork:
     def peers(self) -> list[Peer]:
         return list(self._peers.values())
 
+    def reconnect(self, member_id: int) -> None:
+        """Close the streams with a member. This member's own ID stands for all its peers."""
+        for peer in self._peers.values():
+            if member_id in (peer.id, self.identity.member_id):
+                peer.reconnect()
+
+    async def ask_if_removed(self, member: Member) -> None:
+        """Report to raft if `member` responds that this member was removed. For a member that has
+        no streams."""
+        path = f"/raft/stream/{MESSAGE}/{format_id(self.identity.member_id)}"
+        headers = self.identity._replace(gate=None).request_headers(to=member.id)
+        for url in member.peer_urls:
+            with suppress(PeerUnreachable):
+                if (await self.client.request(url, "GET", path, headers)).status == 410:
+                    self._raft.report_removed()
+
     # -- sending
 
     def send(self, messages: Sequence[Message]) -> None:
         """Queue each raft message for the member that it is addressed to. This method never blocks,
         and never calls back into raft."""
-        if self._is_stopped:
+        if self._is_stopped or self.identity.is_closed:
             return
+        if self._is_before_election:
+            self._reconnect_at_first_election()
         if len(messages) > 1 and messages[-1].type is MessageType.APPEND_RESPONSE:
             messages = without_stale_acknowledgements(messages)
         for message in messages:
@@ -146,6 +164,14 @@ class PeerNetwork:
                 peer.send(message)
             elif message.to in self._remotes:
                 self._remotes[message.to].send(message)
+
+    def _reconnect_at_first_election(self) -> None:
+        """Make founders compare their directory IDs again, once these have become binding."""
+        gate = self.identity.gate
+        if gate and gate.is_binding:
+            self._is_before_election = False
+            for member_id in gate.facts().record.ids.keys() - {self.identity.member_id}:
+                self.reconnect(member_id)
 
     def abort_snapshots(self) -> None:
         self._snapshots.abort()
@@ -163,13 +189,6 @@ class PeerNetwork:
             peer.send_heartbeats()
 
     # -- receiving
-
-    def report_if_foreign(self, headers: Mapping[str, str]) -> None:
-        """Call `on_foreign_peer` if a request is meant for this member's ID in another cluster."""
-        own_cluster = format_id(self.identity.cluster_id)
-        is_for_this_member = headers.get("x-raft-to") == format_id(self.identity.member_id)
-        if is_for_this_member and headers.get("x-etcd-cluster-id", own_cluster) != own_cluster:
-            self._on_foreign_peer(headers.get("x-peerurls", ""))
 
     def peer_for_stream(self, peer_id: int, urls: str) -> Peer:
         """Return the peer that is requesting a stream. Raises `PeerRequestRejected` if the sender

@@ -49,6 +49,15 @@ async def has_quorum(client: HttpClient, url: str) -> bool:
     return (await client.request(url, "GET", LINEARIZABLE_READ_PATH)).status == 200
 
 
+async def leads_quorum(client: HttpClient, url: str) -> bool:
+    """Whether the member at `url` is the leader, and has a quorum."""
+    with suppress(PeerUnreachable):
+        if await _is_leader(client, url):
+            # etcd 3.4 lacks this path. Its leader steps down soon after it has lost its quorum.
+            return (await client.request(url, "GET", LINEARIZABLE_READ_PATH)).status in (200, 404)
+    return False
+
+
 async def _is_leader(client: HttpClient, url: str) -> bool:
     """Whether the member at `url` is the leader. The request renews the nonexistent lease 0, and
     only the leader responds with "lease not found". Raises `PeerUnreachable`."""

@@ -94,23 +94,32 @@ class Peer:
             on_removed=context.raft.report_removed,
             stats=stats,
         )
-        self._readers = [
+        self._readers = self._start_readers()
+
+    def _start_readers(self) -> list[PeerStreamReader]:
+        context = self._context
+        return [
             PeerStreamReader(
                 loop=context.loop,
                 client=context.client,
                 identity=context.identity,
-                peer_id=peer_id,
+                peer_id=self.id,
                 kind=kind,
-                urls=urls,
+                urls=self.urls,
                 read_seconds_max=context.read_seconds_max,
                 receive=context.raft.receive,
                 on_up=self.up,
                 on_down=self.down,
                 on_removed=context.raft.report_removed,
-                stats=stats,
+                stats=self.stats,
             )
             for kind in KINDS
         ]
+
+    def reconnect(self) -> None:
+        """Close the streams in both directions, so that the two members check each other again."""
+        self._close_streams()
+        self._readers = self._start_readers()
 
     def send(self, message: Message) -> None:
         """Send a raft message to this peer on a stream, or by POST if no stream is open. If the
@@ -210,8 +219,11 @@ class Peer:
 
     def stop(self) -> None:
         self._is_stopped = True
+        self._pipeline.stop()
+        self._close_streams()
+
+    def _close_streams(self) -> None:
         for reader in self._readers:
             reader.stop()
-        self._pipeline.stop()
         for stream in list(self._streams.values()):
             stream.close()

@@ -30,7 +30,7 @@ JOIN_ADVICE = "`kvctl member add`, and start it with --initial-cluster-state exi
 FLAG_ADVICE = (
     "start without this flag, which may also be set by ETCD_FORCE_NEW_CLUSTER or in the "
     "configuration file. To make the cluster continue with only this member's data, stop the other "
-    "members, delete the file member/forced in this member's data directory, and start again"
+    "members, start this member once without the flag, and then with it"
 )
 
 
@@ -67,8 +67,8 @@ def refuse_if_bootstrapped(
         if member_id in started:  # this member ran before, and has lost its vote and its log
             raise FoundingRefused(
                 f"member {format_id(member_id)} has already been bootstrapped, but has no data. "
-                "Check --data-dir. If the data is lost, remove the member, add it again with "
-                f"{JOIN_ADVICE}"
+                "Check --data-dir. If the data is lost, start the member with "
+                "--initial-cluster-state existing, so that it gets the data from the others"
             )
         # Trust the peer's member list only if some member has started. Before that, the peer may
         # not have applied all the entries that add the initial members.

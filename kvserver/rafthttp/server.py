@@ -3,6 +3,7 @@
 - `/raft/stream/...` opens a stream, on which this member sends raft messages to the caller.
 - `/raft` receives a single raft message.
 - `/raft/snapshot` and `/raft/snapshot/rows` receive the leader's database.
+- `/raft/admission` lets a new data directory in (`witness.py`).
 - `/raft/probing` returns this member's time, for health checks."""
 
 from __future__ import annotations
@@ -15,13 +16,19 @@ from kvserver.observability.logs import timestamp
 from kvserver.platform.clock import Clock
 from kvserver.raft.codec import decode_message
 from kvserver.raft.errors import MalformedMessage
-from kvserver.rafthttp.directories import HEADER as DIRECTORIES_HEADER
-from kvserver.rafthttp.directories import DirectoryMismatch, RemovedPeer
+from kvserver.rafthttp.admission.facts import (
+    ADMISSION_HEADER,
+    DIRECTORIES_HEADER,
+    InvalidFacts,
+    facts_of,
+)
+from kvserver.rafthttp.admission.gate import NotAdmitted
 from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.peer import KINDS
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.transfer import IMAGE_PATH, PROBING_PATH, ROWS_HEADER, ROWS_PATH
+from kvserver.rafthttp.witness import ADMISSION_PATH, answer_newcomer
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import TEXT_HEADERS
 
@@ -47,6 +54,9 @@ class RaftHttp:
         path = request.path
         if path == PROBING_PATH:
             return await self._handle_probe(request)
+        gate = self._network.identity.gate
+        if path == ADMISSION_PATH and gate:
+            return await answer_newcomer(request, gate, self._network)
         try:
             if path == "/raft":
                 return await self._handle_message(request)
@@ -58,6 +68,7 @@ class RaftHttp:
             headers = {**TEXT_HEADERS, **self._network.identity.response_headers()}
             if refusal.status == 410:  # the sender would ignore a response with a new directory ID
                 headers.pop(DIRECTORIES_HEADER, None)
+                headers.pop(ADMISSION_HEADER, None)
             if refusal.status == 405:
                 headers["Allow"] = "GET" if path.startswith(STREAM_ROOT) else "POST"
             return HttpResponse(refusal.status, headers, f"{refusal.text}\n".encode())
@@ -75,8 +86,11 @@ class RaftHttp:
     async def _handle_stream(self, request: HttpRequest) -> HttpResponse:
         network = self._network
         headers = request.headers
-        network.report_if_foreign(headers)
-        await self._check(request, "GET")
+        is_for_this_member = headers.get("x-raft-to") == format_id(network.identity.member_id)
+        if is_for_this_member and (gate := network.identity.gate):
+            with suppress(InvalidFacts):
+                gate.note_request_for_this_member(facts_of(headers), headers.get("x-peerurls", ""))
+        self._check(request, "GET")
         kind, _, sender = request.path[len(STREAM_ROOT) :].rpartition("/")
         if kind not in KINDS:
             raise PeerRequestRejected(404, "invalid path")
@@ -84,8 +98,13 @@ class RaftHttp:
             peer_id = int(sender, 16)
         except ValueError:
             raise PeerRequestRejected(404, "invalid from") from None
+        # A member of another history must not be told that it was removed, so Keydeck's checks come
+        # first. etcd gets the responses in its own order.
+        if not is_for_this_member and DIRECTORIES_HEADER in headers:
+            raise PeerRequestRejected(412, "to field mismatch")
+        await self._admit(request)
         peer = network.peer_for_stream(peer_id, headers.get("x-peerurls", ""))
-        if headers.get("x-raft-to") != format_id(network.identity.member_id):
+        if not is_for_this_member:
             raise PeerRequestRejected(412, "to field mismatch")
         stream = peer.attach_stream(kind)
         headers = network.identity.response_headers()
@@ -93,38 +112,47 @@ class RaftHttp:
 
     async def _handle_message(self, request: HttpRequest) -> HttpResponse:
         network = self._network
-        await self._check(request, "POST")
+        self._check(request, "POST")
         try:
             message = decode_message(request.body)
         except MalformedMessage:
             raise PeerRequestRejected(400, "error unmarshalling raft message") from None
-        network.check_sender(message.from_)
         if message.to and message.to != network.identity.member_id:
             raise PeerRequestRejected(500, "error processing raft message")
+        if (gate := network.identity.gate) and network.peer(message.from_):
+            gate.terms_seen[message.from_] = max(
+                message.term, gate.terms_seen.get(message.from_, 0)
+            )
+        await self._admit(request)
+        network.check_sender(message.from_)
         urls = request.headers.get("x-peerurls", "")
         await network.check_history(message.from_, urls)
         network.add_remote(message.from_, urls)
         network.receive(message, len(request.body))
         return HttpResponse(204, {"X-Etcd-Cluster-ID": format_id(network.identity.cluster_id)})
 
-    async def _check(self, request: HttpRequest, method: str) -> None:
+    def _check(self, request: HttpRequest, method: str) -> None:
         if request.method != method:
             raise PeerRequestRejected(405, "Method Not Allowed")
         self._network.identity.check(request.headers)
-        await self._admit(request)
 
     async def _admit(self, request: HttpRequest) -> None:
         identity = self._network.identity
         try:
-            if not identity.admit(request.headers):
+            # Check again after storing, because the sender may have been replaced meanwhile.
+            while not identity.admit(request.headers):
                 await identity.store()
-        except RemovedPeer as removal:
-            raise PeerRequestRejected(410, str(removal)) from None
-        except DirectoryMismatch as mismatch:
-            raise PeerRequestRejected(412, str(mismatch)) from None
+        except InvalidFacts as error:
+            raise PeerRequestRejected(412, str(error)) from None
+        except NotAdmitted as error:
+            await identity.store()
+            if error.decision.is_peer_removed:
+                raise PeerRequestRejected(410, "removed member") from None
+            raise PeerRequestRejected(412, str(error)) from None
 
     async def _handle_snapshot(self, request: HttpRequest) -> HttpResponse:
-        await self._check(request, "POST")
+        self._check(request, "POST")
+        await self._admit(request)
         try:
             return await self._snapshots.receive(request)
         except KeydeckError as error:

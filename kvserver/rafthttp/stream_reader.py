@@ -17,6 +17,7 @@ from kvserver.limits import PEER_REDIAL_SECONDS
 from kvserver.membership.ids import format_id
 from kvserver.raft.errors import MalformedMessage
 from kvserver.raft.types import Message
+from kvserver.rafthttp.admission.facts import facts_of
 from kvserver.rafthttp.frames import AppendReader, MessageReader
 from kvserver.rafthttp.http_client import (
     HttpClient,
@@ -80,8 +81,9 @@ class PeerStreamReader:
     async def _run(self) -> None:
         while True:
             try:
-                with self._urls.attempt() as url:
-                    await self._read_stream(url)
+                if not self._identity.is_closed:  # etcd would accept the stream
+                    with self._urls.attempt() as url:
+                        await self._read_stream(url)
             except MemberRemoved:
                 self._on_removed()
                 return
@@ -125,6 +127,8 @@ class PeerStreamReader:
     def _on_headers(
         self, status: int, headers: Mapping[str, str]
     ) -> Callable[[bytes], None] | None:
+        if facts_of(headers).member_id not in (0, self._peer_id):
+            raise StreamRejected("another member responds at the peer's URL")
         if not self._identity.admit(headers):
             raise NewDirectories("the stream is opened again")
         if status != 200:

@@ -7,6 +7,7 @@
         keydeck.member[.copy]   IDs, peers and earlier repairs (member_record.py)
         keydeck.directories     the IDs of the members' data directories (directory_file.py)
         keydeck.last-use        when each user last made a request (last_use_file.py)
+        keydeck.generations     how often each directory was replaced (directory_file.py)
         keydeck.wal-end         how far the WAL was synced (wal/end_file.py)
         restored                asks the server to raise the revision (bbolt/restore.py)
         snap/  db               the LMDB database (backend/)

@@ -20,6 +20,8 @@ from kvserver.storage.filesystem import FileSystem, read_or_empty, replace_file
 
 RECORD_NAME = "keydeck.member"
 RECORD_NAMES = (RECORD_NAME, RECORD_NAME + ".copy")
+WHOLE_DIRECTORY = "directory"
+"""The part that a refill replaces, because the data directory was empty or outdated."""
 _CRC_DIGITS = 8
 
 
@@ -29,7 +31,7 @@ class Repair(NamedTuple):
 
     wall_seconds: float
     part: str
-    """Either "database" or "log"."""
+    """"database" or "log" if that was damaged, or `WHOLE_DIRECTORY`."""
 
 
 class MemberRecord(NamedTuple):
@@ -48,12 +50,16 @@ class MemberRecord(NamedTuple):
     volumes: tuple[str, ...] = ()
     """The directories that may be on a separate volume, relative to the directory of this file.
     If one of them is empty, its data isn't necessarily lost: the volume might not be mounted."""
-    history_id: int = 0
-    """An ID that distinguishes clusters which were created with the same cluster and member IDs. It
-    is 0 if unknown."""
     lost_index: int = 0
     """The commit index of the data that a repair has set aside. It is kept until the member serves
     requests again."""
+
+    @property
+    def only_other_voter(self) -> int:
+        """The ID of the other voter if this member is one of two, and otherwise 0."""
+        voters = {peer.id for peer in self.peers if not peer.is_learner}
+        others = voters - {self.member_id}
+        return others.pop() if len(voters) == 2 and len(others) == 1 else 0
 
 
 class Peer(NamedTuple):
@@ -71,7 +77,9 @@ def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
             break
     else:
         return None
-    record = MemberRecord(**json.loads(data))
+    fields = json.loads(data)
+    fields.pop("history_id", None)  # written up to release 0.2.0
+    record = MemberRecord(**fields)
     return record._replace(
         peers=tuple(Peer(id_, tuple(urls), is_learner) for id_, urls, is_learner in record.peers),
         volumes=tuple(record.volumes),

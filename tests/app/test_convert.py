@@ -94,7 +94,8 @@ async def test_member_starts_on_a_data_directory_written_by_etcd(tmp_path: Path)
     before = await create_data_dir(tmp_path)
     run_conversion(tmp_path, RealFileSystem())
     assert is_in_etcd_format(tmp_path)
-    assert not [path for path in files(tmp_path) if "keydeck" in path.name or "lock" in path.name]
+    own = [path.name for path in files(tmp_path) if "keydeck" in path.name or "lock" in path.name]
+    assert own == ["keydeck.generations"]
     async with running(tmp_path) as member:
         assert await hash_kv(member) == before
         assert member.log.find("converted the data directory of etcd")

@@ -13,11 +13,13 @@ import pytest
 from kvserver.app.known_history import HistoryMismatch, KnownHistory
 from kvserver.membership import Member as Listed
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rafthttp.admission.facts import Facts, Stage
+from kvserver.rafthttp.admission.rule import Own
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.storage.backend.intact_rows import scan_table
 from kvserver.storage.datadir import DataDir
+from kvserver.storage.directory_file import DirectoryRecord, read_directories
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.member_record import MemberRecord, read_record
 from kvserver.storage.mvcc.revision import revision_key
 from tests.support.members.in_process import Member, running
 from tests.support.storage.database_files import flip_bit, lose_record, zero_page
@@ -54,14 +56,14 @@ async def peer_and_history(
 
 
 async def compare(
-    history: KnownHistory, peer: Member, own: Listed = PUBLISHED, history_id: int = 0
+    history: KnownHistory, peer: Member, own: Listed = PUBLISHED, ids: dict[int, int] | None = None
 ) -> tuple[int, int]:
     client = HttpClient(asyncio.get_running_loop())
     cluster_id = (await peer.maintenance.Status(rpc.StatusRequest())).header.cluster_id
     try:
         address = peer.log.find("serving peer traffic")[0]["address"]
-        record = MemberRecord(1, cluster_id, history_id=history_id)
-        return await history.compare(client, f"http://{address}", record, own)
+        facts = Facts(1, cluster_id, Stage.MEMBER, DirectoryRecord(ids or {}))
+        return await history.compare(client, f"http://{address}", Own(facts), own)
     finally:
         client.stop()
 
@@ -112,12 +114,12 @@ async def test_cluster_that_was_founded_again_is_refused_even_with_equal_keys(
     async with peer_and_history(tmp_path, os.unlink) as (peer, history):
         await write(peer, 40)
         old, new = (
-            read_record(RealFileSystem(), f"{tmp_path}/{n}/member") for n in ("damaged", "peer")
+            read_directories(RealFileSystem(), f"{tmp_path}/{n}/member").ids
+            for n in ("damaged", "peer")
         )
-        assert old and new
-        await compare(history, peer, history_id=new.history_id)
+        await compare(history, peer, ids=new)
         with pytest.raises(HistoryMismatch, match="founded again"):
-            await compare(history, peer, history_id=old.history_id)
+            await compare(history, peer, ids=dict(zip(new, old.values(), strict=True)))
 
 
 async def test_rows_that_are_lost_below_a_compaction_prove_no_other_history(tmp_path: Path) -> None:

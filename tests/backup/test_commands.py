@@ -27,6 +27,9 @@ from kvserver.backup import (
     time_text,
 )
 from kvserver.client import Client
+from kvserver.membership import member_id
+from kvserver.storage.directory_file import DirectoryRecord, write_directories
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.testing.ports import free_port
 from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
@@ -314,6 +317,11 @@ def test_doctor_finds_members_restored_from_different_files(
                 f"--initial-advertise-peer-urls={member.peer_url}",
             ]
             assert run_kvutl(["snapshot", "restore", str(tmp_path / name), *flags]) == 0
+            # As if release 0.2.0 had first started it, so that the members compare no digests.
+            ids = {member_id([member.peer_url], "etcd-cluster"): 1}
+            write_directories(
+                RealFileSystem(), str(member.data_dir / "member"), DirectoryRecord(ids)
+            )
         cluster.start()
         result = call("--endpoints", members[0].client_url, "doctor")
     assert ("data differs" in result.out) == ("old" in files)

@@ -50,7 +50,7 @@ def test_refused_flag_stays_refused_when_the_other_members_stop(tmp_path: Path) 
         assert "enough members for a quorum" in refusal(process, "--force-new-cluster")
         for other in cluster.members[1:]:
             other.process.kill()
-        assert "also set at an earlier start" in refusal(process, "--force-new-cluster")
+        assert "also set at the previous start" in refusal(process, "--force-new-cluster")
 
 
 def test_members_that_are_forced_together_form_at_most_one_cluster(tmp_path: Path) -> None:

@@ -57,7 +57,7 @@ def assert_rejected(request: Request) -> None:
     rejection.value.close()
 
 
-def test_emptied_founder_stops_for_good_when_a_former_peer_returns(grown: Cluster) -> None:
+def test_emptied_founder_pauses_while_a_former_peer_runs(grown: Cluster) -> None:
     founder, peer = grown.members
     old_id = founder.status().header.cluster_id
     peer.process.kill()
@@ -68,12 +68,13 @@ def test_emptied_founder_stops_for_good_when_a_former_peer_returns(grown: Cluste
     founder.put(b"k", b"new")
 
     peer.process.spawn()
-    assert founder.process.wait_exit(60) == 1
-    assert f"{peer.peer_url} knows it from an earlier cluster" in founder.process.log()
+    reason = f"{peer.peer_url} knows it from an earlier cluster"
+    wait_until(lambda: reason in founder.process.log(), 60, "the founder pauses")
+    founder.process.kill()
+    founder.process.spawn()
+    wait_until(lambda: reason in founder.process.log(), 60, "the founder pauses again")
+    assert not founder.process.answers()
     peer.process.kill()
-    assert "add it again" in refusal(founder.process)
-    (founder.process.data_dir / "member" / "founded").unlink()
-    founder.process.start()
     assert founder.get(b"k") == b"new"
 
 
@@ -117,22 +118,19 @@ def test_member_added_after_a_forced_start_has_the_raised_revisions(tmp_path: Pa
         assert joiner.get(b"k") == b"v"
 
 
-def test_forgotten_flag_is_refused_until_its_marker_is_deleted(grown: Cluster) -> None:
+def test_forgotten_flag_is_refused_until_a_start_without_it(grown: Cluster) -> None:
     survivor = grown[0]
     force(grown, "--keep-revisions")
     assert survivor.put(b"k", b"alone") == 3
     grow(grown, "new").process.kill()
     survivor.process.kill()
-    assert "also set at an earlier start" in refusal(survivor.process)
+    assert "also set at the previous start" in refusal(survivor.process)
 
     survivor.process.flags = LAX
     survivor.process.spawn()
     wait_until(lambda: has_started(survivor.process), 60, "the member runs without the flag")
     survivor.process.kill()
-    marker = survivor.process.data_dir / "member" / "forced"
-    assert str(marker) in refusal(survivor.process, FORCE)
 
-    marker.unlink()
     force(grown)
     assert [member.name for member in survivor.members()] == ["m0"]
     assert survivor.get(b"k") == b"alone"
@@ -170,13 +168,14 @@ def test_two_recoveries_from_one_copy_stay_apart(grown: Cluster, tmp_path: Path)
     assert first.process.running()
 
 
-def test_forced_member_ignores_a_leader_that_joined_without_its_knowledge(tmp_path: Path) -> None:
+def test_forced_member_ignores_a_member_that_joined_without_its_knowledge(tmp_path: Path) -> None:
     with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 3, flags=LAX) as cluster:
         survivor, second, _ = cluster.members
         survivor.process.terminate()
         unknown = cluster.joiner("unknown", flags=LAX)
-        unknown_id = second.add(unknown.peer_url).member.ID
-        unknown.process.start()
+        unknown_id = second.add(unknown.peer_url, is_learner=True).member.ID
+        unknown.process.spawn()
+        wait_until(lambda: "ready to serve" in unknown.process.log(), 60, "the learner has joined")
         force(cluster)
         header = survivor.status().header
         unknown.process.spawn()

@@ -393,8 +393,7 @@ def test_leader_that_fails_right_after_a_discard_is_replaced(scripted: Scripted)
     start_and_expect_data(scripted, machine)
 
 
-@pytest.mark.parametrize("field", ["lost_index", "history_id"])
-def test_repair_that_brings_another_history_ends_before_clients_are_served(field: str) -> None:
+def test_repair_that_brings_another_history_ends_before_clients_are_served() -> None:
     """The record is changed, which to the member is the same as if the others were replaced."""
     with closing(Scripted(3, has_damage=True)) as scripted:
         machine = scripted.followers[0].machine
@@ -403,7 +402,7 @@ def test_repair_that_brings_another_history_ends_before_clients_are_served(field
         fs, directory = machine.disk.records_fs, f"{machine.disk.root}/data/member"
         record = read_record(fs, directory)
         assert record and record.lost_index
-        write_record(fs, directory, record._replace(**{field: 1000}))  # type: ignore[arg-type]
+        write_record(fs, directory, record._replace(lost_index=1000))
         machine.start()
         with pytest.raises(Violation, match="have lost this member's history"):
             scripted.run(10.0)

@@ -79,6 +79,8 @@ class Cause(Enum):
     """The member reports that its files are damaged, and that it waits to begin its repair."""
     REPAIRING = auto()
     """The member reports that it is getting its data again. `Member.failure` has the progress."""
+    WAITING = auto()
+    """The member reports that its data directory may not take part. `Member.failure` says why."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +106,7 @@ class Member:
     clock_offset_seconds: float | None = None
     """How far the member's clock is ahead of this machine's clock; None if it wasn't measured."""
     last_repair: tuple[str, float] | None = None
-    """The member's last repair of its own files: which part was damaged, and the Unix time."""
+    """The member's last repair of its own files: which part it replaced, and the Unix time."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """Maps each certificate or CA flag, such as `cert-file`, to the Unix time at which that
     certificate expires. Only Keydeck members report this."""

@@ -79,6 +79,12 @@ NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
         "{names} {be} getting a new copy of the data",
         "Keep the other members running until that is finished.",
     ),
+    State.WAITING: FindingTemplate(
+        FindingId.MEMBER_WAITING,
+        "{names} {be} waiting",
+        "{names} {be} waiting, and can't vote or serve clients",
+        "No data was changed. The wait ends by itself when its cause ends.",
+    ),
     State.DEFRAGMENTING: FindingTemplate(
         FindingId.MEMBER_DEFRAGMENTING,
         "{names} {be} being defragmented",
@@ -267,7 +273,20 @@ def check_repairs(observation: Observation) -> Iterator[Finding]:
         if member.last_repair is None:
             continue
         part, repaired_at = member.last_repair
-        if observation.wall_seconds - repaired_at < DAY_SECONDS:
+        if observation.wall_seconds - repaired_at >= DAY_SECONDS:
+            continue
+        if part == "directory":
+            yield Finding(
+                FindingId.MEMBER_REFILLED,
+                Severity.WARN,
+                "Member refilled",
+                f"{member.label} started with an empty or outdated data directory, and got a copy "
+                f"of the data from the others at {utc(repaired_at):%Y-%m-%d %H:%M} UTC.",
+                "Unless you have replaced its disk, check that its volume is mounted, and that "
+                "--data-dir is right.",
+                members=(member,),
+            )
+        else:
             yield Finding(
                 FindingId.MEMBER_REPAIRED,
                 Severity.WARN,

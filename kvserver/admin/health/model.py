@@ -51,6 +51,7 @@ class State(StrEnum):
     DOWN = "down"
     DAMAGED = "damaged"
     REPAIRING = "repairing"
+    WAITING = "waiting"
     UNREACHABLE = "unreachable"
     """The member is running, but this client can't reach it."""
     DEFRAGMENTING = "being defragmented"
@@ -59,8 +60,19 @@ class State(StrEnum):
     UNKNOWN = "not responding"
 
 
-CRITICAL_STATES = {State.NO_LEADER, State.NOSPACE, State.CORRUPT, State.DOWN, State.DAMAGED}
-REPAIR_STATES = {Cause.DAMAGED: State.DAMAGED, Cause.REPAIRING: State.REPAIRING}
+CRITICAL_STATES = {
+    State.NO_LEADER,
+    State.NOSPACE,
+    State.CORRUPT,
+    State.DOWN,
+    State.DAMAGED,
+    State.WAITING,
+}
+REPAIR_STATES = {
+    Cause.DAMAGED: State.DAMAGED,
+    Cause.REPAIRING: State.REPAIRING,
+    Cause.WAITING: State.WAITING,
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,7 @@ TLS_REJECTION = re.compile(
 REPAIR = "keydeck_repair"
 """The beginning of the names of the metrics that a member serves during its repair."""
 REPAIRING = "keydeck_repairing"
+WAITING = "keydeck_admission_waiting"
 REPAIR_SECONDS = 2.0
 NOT_CONNECTED = re.compile(
     "timed out|timeout|refused|route|unreachable|not found|resolv", re.IGNORECASE
@@ -421,7 +422,8 @@ class Observer:
         if leaderless.intersection(endpoints):
             return replace(member, failure="no leader", cause=Cause.NO_LEADER)
         own_results = [result for result in results if result.endpoint in endpoints]
-        for result in own_results:
+        # A member that has never served has no client URLs, but may wait at a configured endpoint.
+        for result in own_results if member.endpoints else results:
             if repairing := self._with_repair_state(member, result):
                 return repairing
         failures = [result.failure for result in own_results if result.failure]
@@ -445,12 +447,16 @@ class Observer:
             return None
         try:
             config = self._transport.config
-            metrics = read_metrics(config, result.endpoint, REPAIR_SECONDS, REPAIR, SERVER_ID)
+            metrics = read_metrics(
+                config, result.endpoint, REPAIR_SECONDS, REPAIR, WAITING, SERVER_ID
+            )
         except OSError:
             return None
         ids = metrics.by_label(SERVER_ID, "server_id")
         if not metrics.total(REPAIRING) or (member.id and member.hex_id not in ids):
             return None
+        if reasons := metrics.by_label(WAITING, "reason"):
+            return replace(member, failure=next(iter(reasons)), cause=Cause.WAITING)
         if metrics.total(f"{REPAIR}_waiting"):
             return replace(member, failure="waiting for a repair", cause=Cause.DAMAGED)
         received_bytes = metrics.total(f"{REPAIR}_received_bytes")

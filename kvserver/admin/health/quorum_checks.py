@@ -95,7 +95,7 @@ def _check_unconfirmed_quorum(
         row.member.status and row.member.status.leader_id for row in voters
     )
     is_lasting = observation.unconfirmed_seconds >= ELECTION_SECONDS_MAX
-    down = sum(row.state in (State.DOWN, State.DAMAGED) for row in voters)
+    down = sum(row.state in (State.DOWN, State.DAMAGED, State.WAITING) for row in voters)
     is_majority_down = total - down < quorum(total)
     if not has_member_list:
         # Estimate the number of voters from the metrics. Assume at least two, because a single

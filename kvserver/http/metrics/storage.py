@@ -93,7 +93,7 @@ def register_repairs(registry: Registry, record: MemberRecord) -> None:
     registry.labelled(
         "keydeck_last_repair_timestamp_seconds",
         "gauge",
-        "When this member last replaced its damaged database or log. Missing if it never did.",
+        "When this member last replaced its database, log or directory. Missing if it never did.",
         lambda: [({"part": last.part}, last.wall_seconds) for last in record.repairs[-1:]],
     )
 

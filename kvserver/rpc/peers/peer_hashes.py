@@ -27,14 +27,12 @@ from kvserver.storage.mvcc.hash_scan import KVHash
 from kvserver.storage.mvcc.store import Store
 
 APPLIED_HEADER = "x-keydeck-applied-index"
-HISTORY_HEADER = "x-keydeck-history-id"
 LOG_HEADER = "x-keydeck-log-bytes"
 RECORD_HEADER = "x-keydeck-record"
 SIZE_HEADER = "x-keydeck-database-bytes"
 """Keydeck adds these headers to a hash response. A damaged member reads them before its repair.
 
 - `APPLIED_HEADER`: the responding member's applied index.
-- `HISTORY_HEADER`: an ID that distinguishes clusters that were created with the same cluster ID.
 - `LOG_HEADER`: the result of `replay_bytes`.
 - `RECORD_HEADER`: the CRC of one database record. The request chooses the record by sending its
   revision key, in hex, in the same header.

@@ -27,7 +27,9 @@ NEXT_NAMES = ("0.tmp", "1.tmp")
 """The two file names that are used in turn for the preallocated next segment."""
 DAMAGED_SUFFIX = ".damaged"
 """The suffix of the files that a member has set aside to repair itself."""
-KEPT_SUFFIXES = (".wal.broken", DAMAGED_SUFFIX)
+SET_ASIDE_SUFFIX = ".set-aside"
+"""The suffix of the files of an outdated directory that was refilled. No member deletes them."""
+KEPT_SUFFIXES = (".wal.broken", DAMAGED_SUFFIX, SET_ASIDE_SUFFIX)
 
 _BLOCK_BYTES = 1 << 20
 _ZEROS = bytes(_BLOCK_BYTES)

@@ -6,7 +6,7 @@ builds its members.
 
 from __future__ import annotations
 
-from tests.sim.mutants import auth, consensus, repair, services, state, transfers
+from tests.sim.mutants import admission, auth, consensus, repair, services, state, transfers
 from tests.sim.mutants.mutant import Mutant
 
 MUTANTS: dict[str, Mutant] = (
@@ -16,4 +16,5 @@ MUTANTS: dict[str, Mutant] = (
     | transfers.MUTANTS
     | services.MUTANTS
     | repair.MUTANTS
+    | admission.MUTANTS
 )

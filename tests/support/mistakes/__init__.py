@@ -8,5 +8,9 @@ restoring a snapshot, or leaving `--force-new-cluster` in place. After each step
 3. An acknowledged write is missing only after a step that is documented to discard it, or when a
    majority lacks it because a member has lost its data.
 
+The history also checks the other side. A member that has lost its directory next to an intact
+cluster must serve again. And when the causes of all refusals have ended, every member of the newest
+cluster must serve, without any deleted file, if enough of that cluster's data is left.
+
     python -m tests.support.mistakes --histories 200 --jobs 4
 """

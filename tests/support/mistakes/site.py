@@ -25,12 +25,10 @@ that a cluster waits between two new members."""
 CALL_SECONDS = 2.0
 ELECTION_SECONDS = 1.5
 """How long a check waits for members that may lack a quorum. A slower member is checked later."""
-AMBIGUOUS_REVISIONS = 2 * 10**6
-"""The revisions that a second restore of several members may repeat (docs/guides/backup.md)."""
 
 
 class Violation(AssertionError):
-    """A mistake has gone unnoticed."""
+    """A mistake has gone unnoticed, or a member stays out without a cause."""
 
 
 @dataclass(eq=False)
@@ -43,7 +41,9 @@ class Lineage:
     """Also has the keys of writes with an unknown outcome."""
     is_recovery: bool = False
     """Whether a restore or a forced start has created this lineage."""
-    repeated_revisions: range = range(0)
+    cluster_id: int = 0
+    members: dict[str, rpc.Member] = field(default_factory=dict)
+    """The members by their peer URLs, as last listed."""
 
 
 @dataclass(eq=False)
@@ -53,6 +53,8 @@ class Machine:
     """The lineage of the data directory. None while the directory is empty or not yet checked."""
     seen: frozenset[str] = frozenset()
     """The keys in the member's last answer."""
+    is_outdated: bool = False
+    """Whether the directory has come back after a loss, and hasn't served since."""
     watcher: Watcher | None = None
     watched: Lineage | None = None
 
@@ -130,8 +132,29 @@ class Site:
             for machine in group:
                 machine.lineage = machine.lineage or lineage
                 machine.seen = self.serving[machine].keys
+                machine.is_outdated = False
                 self._check_writes(machine)
                 self._check_watcher(machine)
+            self.list_members(group[0])
+
+    def list_members(self, machine: Machine) -> None:
+        """Remember the members of the cluster that `machine` serves."""
+        with suppress(grpc.RpcError):
+            request = rpc.MemberListRequest(linearizable=True)
+            listed = machine.member.cluster.MemberList(request, CALL_SECONDS)
+            machine.lineage.cluster_id = listed.header.cluster_id
+            machine.lineage.members = {member.peerURLs[0]: member for member in listed.members}
+
+    def expect_service(self, machines: list[Machine]) -> None:
+        """Raise `Violation` unless all `machines` come to serve. As a supervisor would, this
+        starts a member again that has found nobody to join."""
+        for _ in polls(SECONDS_MAX, 0.1):
+            self.start(*machines)
+            waiting = [machine for machine in machines if not _has_leader(machine)]
+            if not waiting:
+                self.counts["checks that all members serve"] += 1
+                return self.check()
+        raise Violation(f"{[machine.process.name for machine in waiting]} stay out")
 
     def await_watchers(self) -> None:
         """Check each watcher once it has received a last write or an error."""
@@ -219,8 +242,7 @@ def _must_notice(machine: Machine) -> bool:
     lineage = machine.lineage
     if lineage is machine.watched:
         return True
-    is_newer = lineage.is_recovery and lineage.number > machine.watched.number
-    return is_newer and machine.watcher.revision not in lineage.repeated_revisions
+    return lineage.is_recovery and lineage.number > machine.watched.number
 
 
 def has_started(process: ServerProcess) -> bool:
@@ -231,6 +253,13 @@ def has_started(process: ServerProcess) -> bool:
         connection.getresponse().close()
         return True
     return not process.running()
+
+
+def _has_leader(machine: Machine) -> bool:
+    """Unlike a linearizable read, this also works at a learner."""
+    with suppress(grpc.RpcError):
+        return bool(machine.member.maintenance.Status(rpc.StatusRequest(), CALL_SECONDS).leader)
+    return False
 
 
 def _read(machine: Machine) -> View | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import random
 import shutil
+import subprocess
 import tempfile
 import traceback
 from collections import Counter
@@ -21,14 +22,15 @@ from kvserver.storage.member_record import read_record
 from kvserver.testing.process import polls
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.mistakes.site import (
-    AMBIGUOUS_REVISIONS,
     CALL_SECONDS,
     ELECTION_SECONDS,
     SPEED_FLAGS,
+    Lineage,
     Machine,
     Site,
     Violation,
 )
+from tests.support.programs.etcd_binaries import etcd_release
 
 FORCE = "--force-new-cluster"
 EXISTING = "--initial-cluster-state=existing"
@@ -39,7 +41,15 @@ class Backup(NamedTuple):
     path: Path
     required: frozenset[str]
     allowed: frozenset[str]
-    revision: int
+
+
+class LostDisk(NamedTuple):
+    """A data directory that may come back, with the flags that it was used with."""
+
+    machine: Machine
+    path: Path
+    lineage: Lineage
+    initial_cluster: str
 
 
 def run_history(seed: int, directory: Path) -> Counter[str]:
@@ -78,16 +88,20 @@ class Operator:
         self._rng = rng
         self._machines = site.machines
         self._backups: list[Backup] = []
+        self._lost: LostDisk | None = None
 
     def run(self) -> None:
         rng = self._rng
         first = self._machines[0]
-        founders = self._machines if rng.random() < 0.3 else [first]
+        founders = self._machines if rng.random() < 0.4 else [first]
         for machine in founders:
             _configure(machine, founders)
-        self.start(*founders)
+        is_late = len(founders) > 1 and rng.random() < 0.4
+        self.start(*(founders[:2] if is_late else founders))
+        if is_late:
+            self.write()
+            self.late_first_start(founders[2])
         self.grow(first)
-        incidents = [self.empty, self.restore, self.restore_all, self.force, self.power_failure]
         for _ in range(INCIDENTS):
             self.write()
             if not self._backups or rng.random() < 0.5:
@@ -95,7 +109,18 @@ class Operator:
                 self.write()
             forgotten = [machine for machine in self._machines if FORCE in machine.process.flags]
             machine = rng.choice([first, *self._machines, *forgotten * 6])
-            [incident] = rng.choices(incidents, [3, 3, 1, 3, 8 if forgotten else 1])
+            weights = {
+                self.empty: 3,
+                self.lose_disk: 4,
+                self.bring_disk_back: 6 if self._lost else 0,
+                self.found_again: 1,
+                self.restore: 2,
+                self.restore_all: 2,
+                self.force: 3,
+                self.power_failure: 8 if forgotten else 1,
+                self.remove: 1,
+            }
+            [incident] = rng.choices(list(weights), list(weights.values()))
             if rng.random() < 0.6:  # let the machine fall behind
                 self.stop(machine)
                 self.write()
@@ -106,8 +131,106 @@ class Operator:
             self.start_old_members()
         self.write()
         self._site.await_watchers()
+        self.finish()
+
+    def finish(self) -> None:
+        """End the cause of every refusal, but delete no file. If enough of the newest cluster's
+        data is left, all its members must then serve."""
+        lineages = [m.lineage for m in self._machines if m.lineage and m.lineage.members]
+        lineage = max(lineages, key=lambda each: each.number, default=None)
+        if lineage is None:
+            return
+        listed = [m for m in self._machines if m.process.peer_url in lineage.members]
+        belonging = [machine for machine in listed if _belongs(machine, lineage)]
+        voters = [m for m in listed if not lineage.members[m.process.peer_url].isLearner]
+        intact = [m for m in voters if m in belonging and m.lineage and not m.is_outdated]
+        is_pair = len(voters) == 2 and intact and set(voters) <= set(belonging)
+        if not (is_pair or 2 * len(intact) > len(voters)):
+            return
+        self.stop(*self._machines)
+        for machine in belonging:
+            _configure(machine, listed, EXISTING)
+        self._note("end all causes, and start", *belonging)
+        self._site.start(*intact)
+        self._site.expect_service(belonging)
 
     # -- incidents
+
+    def late_first_start(self, late: Machine) -> None:
+        """Start a founder after the others have written, and perhaps while one of them is down."""
+        if self._rng.random() < 0.5:
+            self.stop(self._machines[1])
+            self.start(late)
+            self.write()
+        self._note("start", *self._machines)
+        self._site.expect_service(self._machines)
+
+    def lose_disk(self, machine: Machine) -> None:
+        """Lose a data directory, and start the member with --initial-cluster-state existing."""
+        lineage = machine.lineage
+        process = machine.process
+        if lineage is None or process.peer_url not in lineage.members or machine.is_outdated:
+            return
+        listed = [m for m in self._machines if m.process.peer_url in lineage.members]
+        others = [other for other in listed if other is not machine]
+        has_intact_peers = (
+            bool(others)
+            and _belongs(machine, lineage)
+            and all(other.lineage is lineage and other in self._site.serving for other in others)
+        )
+        is_outage = self._rng.random() < 0.3
+        self.stop(*(self._machines if is_outage else [machine]))
+        self._note("lose the disk of", machine)
+        path = self._site.directory / f"lost-{len(self.journal)}"
+        shutil.move(process.data_dir, path)
+        self._lost = LostDisk(machine, path, lineage, process.initial_cluster)
+        self._wipe(machine)
+        _configure(machine, listed, EXISTING)
+        if is_outage and others:
+            self.start(self._rng.choice(others))
+        if has_intact_peers and not is_outage:
+            self._site.expect_service([machine])
+        else:
+            self.start(machine)
+
+    def bring_disk_back(self, _: Machine) -> None:
+        """Mount a lost directory again, and start it next to some of the others."""
+        machine, path, lineage, initial_cluster = self._lost
+        self._lost = None
+        others = [other for other in self._machines if other is not machine]
+        self.stop(machine, *self._rng.sample(others, self._rng.randint(0, 2)))
+        self._note("bring back the disk of", machine)
+        self._wipe(machine)
+        shutil.move(path, machine.process.data_dir)
+        machine.lineage = lineage
+        machine.is_outdated = True
+        machine.process.initial_cluster = initial_cluster
+        machine.process.flags = SPEED_FLAGS
+        self.start(machine, self._rng.choice(others))
+
+    def found_again(self, machine: Machine) -> None:
+        """Rebuild the cluster on purpose, on one machine or on most. That must work."""
+        self.stop(*self._machines)
+        founders = self._rng.choice([[machine], self._machines])
+        started = founders[: self._rng.choice([2, 3])]
+        self._note("found again on", *started)
+        for each in started:
+            self._wipe(each)
+            _configure(each, founders)
+        self._site.expect_service(started)
+
+    def remove(self, machine: Machine) -> None:
+        """Remove a member, which leaves two voters for the next incident."""
+        serving = self._site.serving
+        others = [m for m in serving if m is not machine and m.lineage is machine.lineage]
+        listed = machine.lineage.members.get(machine.process.peer_url) if others else None
+        if len(others) == 2 and listed:
+            self.stop(machine)
+            self._note("remove", machine)
+            self._site.check()
+            with suppress(grpc.RpcError):
+                request = rpc.MemberRemoveRequest(ID=listed.ID)
+                others[0].member.cluster.MemberRemove(request, CALL_SECONDS)
 
     def power_failure(self, first: Machine) -> None:
         self.stop(*self._machines)
@@ -154,7 +277,6 @@ class Operator:
         process.terminate()
         usual_flags = process.flags
         process.flags = (*usual_flags, FORCE)
-        (process.data_dir / "member" / "forced").unlink(missing_ok=True)
         self._note("force", machine)
         had_peers = self._member_count(machine) != 1
         self._site.start(machine)
@@ -211,7 +333,7 @@ class Operator:
             with path.open("wb") as file:
                 client.snapshot(file)
             allowed = frozenset(machine.lineage.allowed)
-            self._backups.append(Backup(path, view.keys, allowed, view.revision))
+            self._backups.append(Backup(path, view.keys, allowed))
 
     def grow(self, machine: Machine) -> None:
         """Add the machines that don't serve `machine`'s cluster. Some keep their old data."""
@@ -248,15 +370,13 @@ class Operator:
         if not self._backups:
             return
         backup = self._rng.choice(self._backups)
-        self._note(f"restore {backup.path.name} on", *machines)
+        tool = self._rng.choice(["kvutl", "etcdutl"])
+        self._note(f"restore {backup.path.name} with {tool} on", *machines)
         for machine in machines:
             self._wipe(machine)
         lineage = self._site.new_lineage(
             required=set(backup.required), allowed=set(backup.allowed), is_recovery=True
         )
-        if len(machines) > 1:
-            raised = backup.revision + 10**9
-            lineage.repeated_revisions = range(raised - 1000, raised + AMBIGUOUS_REVISIONS)
         for machine in machines:
             process = machine.process
             _configure(machine, machines)
@@ -265,8 +385,15 @@ class Operator:
                 *(f"--name={process.name}", f"--initial-cluster={process.initial_cluster}"),
                 f"--initial-advertise-peer-urls={process.peer_url}",
             ]
-            with redirect_stderr(io.StringIO()) as output:
-                assert kvutl(words) == 0, output.getvalue()
+            if tool == "etcdutl":
+                subprocess.run(
+                    [etcd_release().etcd.with_name("etcdutl"), *words],
+                    check=True,
+                    capture_output=True,
+                )
+            else:
+                with redirect_stderr(io.StringIO()) as output:
+                    assert kvutl(words) == 0, output.getvalue()
             machine.lineage = lineage
         self.start(*machines)
 
@@ -274,6 +401,7 @@ class Operator:
         shutil.rmtree(machine.process.data_dir, ignore_errors=True)
         machine.lineage = None
         machine.seen = frozenset()
+        machine.is_outdated = False
 
     def _member_count(self, machine: Machine) -> int:
         record = read_record(RealFileSystem(), str(machine.process.data_dir / "member"))
@@ -281,6 +409,15 @@ class Operator:
 
     def _note(self, step: str, *machines: Machine) -> None:
         self.journal.append(" ".join([step, *(machine.process.name for machine in machines)]))
+
+
+def _belongs(machine: Machine, lineage: Lineage) -> bool:
+    """Whether the machine's directory is empty, or is that of a member of `lineage`."""
+    record = read_record(RealFileSystem(), str(machine.process.data_dir / "member"))
+    if record is None:
+        return machine.lineage in (None, lineage)
+    ids = lineage.cluster_id, lineage.members[machine.process.peer_url].ID
+    return machine.lineage in (None, lineage) and (record.cluster_id, record.member_id) == ids
 
 
 def _configure(machine: Machine, members: list[Machine], *flags: str) -> None:

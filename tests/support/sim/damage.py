@@ -1,5 +1,7 @@
 """Damages the files of a minority, next to the other faults of a run. No admin helps these members.
 
+With `Settings.has_admission`, members lose whole disks instead, and old disks come back.
+
 One file of a member is damaged at a time. Two things that a member can't notice are left out:
 a format number that turns into another, and damage to the last moments of
 the WAL if a power failure has also lost the record of its end."""
@@ -65,12 +67,21 @@ class Damage:
         rng = self._rng
         if self._cluster.profile.tears_repairs:
             machine.after_start = self._tear_a_write
+        if machine.settings.has_admission:
+            self._swap_disk(machine)
+            return
         path, kind = self._choose_file(machine), rng.choice(SIM_KINDS)
         if path is not None:
             damage(machine, path, kind, rng)
             seconds = rng.choice((0.0, 0.0, 0.05, 1.0, 3.0))
             notice = partial(self._notice, machine, path, machine.repairs)
             self._world.call_later(seconds, self._cluster.fabric, notice)
+
+    def _swap_disk(self, machine: Machine) -> None:
+        """Take the member's disk away, or bring back the one that it has lost."""
+        machine.swap_disk(is_back=machine.lost_disk is not None and self._rng.random() < 0.6)
+        seconds = self._rng.choice((0.0, 0.05, 1.0, 3.0))
+        self._world.call_later(seconds, self._cluster.fabric, self._cluster.restart, machine)
 
     def _fit_machines(self) -> list[Machine]:
         """Return the machines without which a majority stays intact. A member that is still

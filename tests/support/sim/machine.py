@@ -17,6 +17,7 @@ from typing import Any
 
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
+from kvserver.app.directory_store import DirectoryStore
 from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.config import Config
 from kvserver.config.complete import complete
@@ -31,9 +32,11 @@ from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import plan
 from kvserver.raft.ready import Ready
-from kvserver.raft.types import Message
+from kvserver.raft.types import HardState, Message
+from kvserver.rafthttp.admission.gate import Gate
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import JoinedCluster
+from kvserver.rafthttp.newcomer import Newcomer, Refill
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.rpc.access import Access
 from kvserver.rpc.concurrency.election import ElectionService
@@ -63,7 +66,7 @@ from kvserver.version import SERVER_VERSION
 from tests.support.sim import old_reads
 from tests.support.sim.disk import Disk, SimAppendThread, SimFlushThread
 from tests.support.sim.hashing import SimPasswordHasher
-from tests.support.sim.invariants import Invariants, WatchedBackend
+from tests.support.sim.invariants import Durable, Invariants, WatchedBackend
 from tests.support.sim.loop import SimClock, SimLoop
 from tests.support.sim.network import Fabric, SimHttpClient, SimNetwork
 from tests.support.sim.streams import dial
@@ -99,6 +102,8 @@ class Settings:
     """Whether databases are sent in etcd's format, as in a mixed cluster."""
     has_damage: bool = False
     """Whether files are damaged, which the members must repair themselves (damage.py)."""
+    has_admission: bool = False
+    """Whether members check each other's data directories, and damage includes lost disks."""
     may_need_damaged: bool = False
     """Whether a change of members can leave the others without a majority (shapes.py)."""
     has_old_reads: bool = False
@@ -176,6 +181,11 @@ class Machine:
         self.needs_majority = False
         """Whether the member has found damage and has kept its files so far."""
         self.failed_joins = 0
+        self.joins = name not in founders
+        """Whether the member is started with `--initial-cluster-state existing`."""
+        self.refills = 0
+        self.lost_disk: tuple[Disk, Durable | None] | None = None
+        """The disk that was last taken out, and what was durable on it."""
         self.is_forced = False
         """Whether the member is started with `--force-new-cluster`, until a start succeeds."""
         self.after_start: Callable[[Process], None] = lambda process: None
@@ -210,6 +220,18 @@ class Machine:
     def crash(self, reason: str = "crash") -> None:
         if (process := self.process or self.repairing) is not None:
             process.on_death(reason)
+
+    def swap_disk(self, *, is_back: bool = False) -> None:
+        """Stop the member, and give it an empty disk, or with `is_back` the one it had before."""
+        self.crash("its disk is back" if is_back else "its disk is lost")
+        durable = self.invariants.durable
+        present = self.disk, durable.pop(self.name, None)
+        empty = Disk(self.disk.root, may_be_damaged=self.settings.has_damage), None
+        self.disk, known = self.lost_disk if is_back else empty
+        if known is not None:
+            durable[self.name] = known
+        self.lost_disk = present
+        self.joins = self.is_damaged = True
 
     def latency(self) -> float:
         """Seconds that one disk operation takes."""
@@ -268,6 +290,8 @@ class Process:
             self.core.cluster.published.add_done_callback(self._published)
             self.core.start()
             self.transfers.listen(self._peer_app)
+            if self.network.identity.gate:
+                self.loop.create_task(self._get_admitted())
             checks = self.machine.settings.corruption_check_seconds
             self.corruption.start(checks, checks)
         finally:
@@ -280,21 +304,48 @@ class Process:
             self.machine.repaired_at = self.world.now
         self.machine.is_damaged = self.machine.has_damaged_file
 
-    async def repair(self, damage: FatalError) -> None:
-        """Do what `kvserver.app.command` does after damage has stopped a member."""
-        machine, client = self.machine, SimHttpClient(self)
-        layout, size = DataDir.at(f"{machine.disk.root}/data"), machine.settings.segment_bytes
-        log: Any = self.log
-        repair = SelfRepair(
+    async def _get_admitted(self) -> None:
+        """Do what `kvserver.app.server` and `command` do for a new or outdated directory."""
+        machine, network = self.machine, self.network
+        self.newcomer = Newcomer(network.identity.gate, network, (), self.log, may_refill=True)
+        try:
+            await self.newcomer.run()
+        except Refill as refill:
+            self.world.call_soon(self.fabric, self._refill, refill)
+            machine.is_damaged = True
+
+    def _refill(self, refill: Refill) -> None:
+        if self._is_over:
+            return
+        machine = self.machine
+        self.on_death("starts again for a refill")
+        self._self_repair().refill(refill)
+        machine.refills += 1
+        self.invariants.durable[self.name] = Durable(HardState(refill.lost_term + 1, 0, 0), 0, 0)
+        machine.start()
+
+    def superseded(self, member_id: int) -> None:
+        """Do nothing: the simulated network checks every packet."""
+
+    def asked_by_earlier_cluster(self, peer_urls: str) -> None:
+        raise Violation(f"{self.name} pauses, although no cluster was founded again")
+
+    def _self_repair(self) -> SelfRepair:
+        machine = self.machine
+        return SelfRepair(
             self._config(),
             machine.disk.fs,
-            layout,
-            client,
+            DataDir.at(f"{machine.disk.root}/data"),
+            SimHttpClient(self),
             self.clock,
-            log,
-            size,
+            self.log,  # type: ignore[arg-type]
+            machine.settings.segment_bytes,
             machine.disk.read_table,
         )
+
+    async def repair(self, damage: FatalError) -> None:
+        """Do what `kvserver.app.command` does after damage has stopped a member."""
+        machine, repair = self.machine, self._self_repair()
         machine.needs_majority = True
         try:
             await repair.run(damage)
@@ -330,6 +381,7 @@ class Process:
             disk.records_fs,
         )
         self.member_id = found.member_id
+        self._found = found
         self.fabric.names[found.member_id] = self.name
         found.wal = self.invariants.watch_log(self, found)
         found.backend = WatchedBackend(self, found.backend)  # type: ignore[assignment]
@@ -391,9 +443,8 @@ class Process:
     def _founding(self, config: Config) -> NewCluster:
         machine = self.machine
         cluster = {name: (peer_url(name),) for name in machine.founders}
-        joins = machine.name not in machine.founders
         urls = (machine.url,)
-        join = self._join if joins else None
+        join = self._join if machine.joins else None
         lone_id = cluster_id([member_id(urls, TOKEN)])  # a random ID would make runs differ
         return NewCluster(
             machine.name,
@@ -421,11 +472,27 @@ class Process:
     def _make_network(
         self, identity: Identity, membership: Membership, inbox: RaftInbox, storage: MemberStorage
     ) -> SimNetwork:
+        if self.machine.settings.has_admission:
+            identity = identity._replace(gate=self._make_gate(identity, membership))
         client = SimHttpClient(self)
         watched = WatchedInbox(self, inbox)
         snapshots = self.transfers.make_sender(client, identity, watched, storage)
         self.network = SimNetwork(self, identity, client, membership, watched, snapshots)
         return self.network
+
+    def _make_gate(self, identity: Identity, membership: Membership) -> Gate:
+        disk = self.machine.disk
+        store = DirectoryStore(disk.records_fs, f"{disk.root}/data/member", self.clock, self.log)
+        return Gate(
+            identity.member_id,
+            identity.cluster_id,
+            store.load(self._found),
+            node=lambda: self.core.member.node,
+            membership=membership,
+            clock=self.clock,
+            save=functools.partial(store.save, self.append),
+            events=self,
+        )
 
     def _build_services(self, config: Config) -> None:
         core, loop = self.core, self.loop
@@ -556,7 +623,6 @@ class Process:
             leases,
             self.transfers.http,
             _version,
-            lambda: self.core.recovered.record.history_id,
         )
 
     # -- incoming requests

@@ -11,12 +11,16 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from kvserver.membership import Membership
+from kvserver.membership import Member, Membership
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission import rule
+from kvserver.rafthttp.admission.facts import Facts
+from kvserver.rafthttp.admission.gate import NotAdmitted
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.network import without_stale_acknowledgements
@@ -132,15 +136,17 @@ class Fabric:
             arrives += rng.uniform(0, 0.3)
         else:
             arrives = self._last[link] = max(self._last.get(link, 0.0), arrives)
-        self.world.call_at(arrives, self, self._arrive_raft, link, source, to, messages)
+        gate = source.network.identity.gate
+        packet = link, source, to, gate and gate.facts()
+        self.world.call_at(arrives, self, self._arrive_raft, *packet, messages)
         if conditions.duplicate and rng.random() < conditions.duplicate:
             once = AT_MOST_ONCE if source.machine.settings.has_old_reads else (MessageType.PROPOSE,)
             messages = [m for m in messages if m.type not in once]
             later = arrives + rng.uniform(0, 0.5)
-            self.world.call_at(later, self, self._arrive_raft, link, source, to, messages)
+            self.world.call_at(later, self, self._arrive_raft, *packet, messages)
 
     def _arrive_raft(
-        self, link: Link, source: Process, to: int, messages: Sequence[Message]
+        self, link: Link, source: Process, to: int, facts: Facts | None, messages: Sequence[Message]
     ) -> None:
         process = self.processes.get(link[1])
         if process is None or link in self.cut or process.member_id != to:
@@ -156,7 +162,10 @@ class Fabric:
             return
         if self.encodes:
             messages = [decode_message(encode_message(message)) for message in messages]
-        process.loop.call_soon(process.receive, source.member_id, messages)
+        if facts is None:
+            process.loop.call_soon(process.receive, source.member_id, messages)
+        else:
+            process.loop.call_soon(process.network.receive_if_admitted, facts, messages)
 
     def _lost(self, source: Process, to: int) -> None:
         """Report a lost message to the sender's Raft node, with some probability."""
@@ -267,6 +276,14 @@ class SimNetwork:
         if member not in self._peers:
             self._remotes.add(member)
 
+    def peer(self, number: int) -> SimPeer | None:
+        return self._peers.get(number)
+
+    async def ask_if_removed(self, member: Member) -> None:
+        other = self._fabric.processes.get(self._fabric.names.get(member.id, ""))
+        if other and other.core.state.membership.is_removed(self.identity.member_id):
+            self._inbox.report_removed()
+
     def stats_of(self, number: int) -> PeerStats:
         return self._stats.setdefault(number, PeerStats())
 
@@ -278,6 +295,17 @@ class SimNetwork:
 
     async def check_history(self, number: int, urls: str) -> None:
         """Accept every sender; tests/e2e/test_separate_histories.py tests the real check."""
+
+    def receive_if_admitted(self, sender: Facts, messages: Sequence[Message]) -> None:
+        """Receive a packet as if it were a POST with the sender's facts. It is lost if it brings
+        something that must be stored first."""
+        gate = self.identity.gate
+        with suppress(NotAdmitted):
+            gate.admit(sender)
+            if gate.is_stored:
+                self._process.receive(sender.member_id, messages)
+        if not gate.is_stored:
+            self._process.loop.create_task(gate.store())
 
     def receive(self, message: Message, size_bytes: int = 0) -> None:
         """Receive a message that arrived with a database, or from a damaged member. All others go
@@ -292,6 +320,8 @@ class SimNetwork:
     # -- outgoing
 
     def send(self, messages: Sequence[Message]) -> None:
+        if self.identity.is_closed:
+            return
         if len(messages) > 1:
             messages = without_stale_acknowledgements(messages)
         process = self._process
@@ -330,9 +360,13 @@ class SimNetwork:
         if name is None or number not in self._peers:
             return None
         since = self._fabric.up_since(self._process.name, name)
-        if since is None:
+        if since is None or not self._would_open_streams(self._fabric.processes[name]):
             return None
         return self._process.clock.monotonic() - (self._process.world.now - since)
+
+    def _would_open_streams(self, other: Process) -> bool:
+        gate, others = self.identity.gate, other.network.identity.gate
+        return not gate or rule.decide(gate.own(), others.facts()).verdict is rule.Verdict.ACCEPT
 
     def is_stable(self, number: int) -> bool:
         since = self.active_since(number)

@@ -1,0 +1,11 @@
+"""Decides which members may work together (spec/admission.md).
+
+Member and cluster IDs are computed from flags, so an emptied or restored member can get its old IDs
+again, without its votes and its log. Therefore, a data directory takes part only if it founded the
+cluster, or if the other members have let it in since they last replaced it.
+
+    facts.py      what members tell each other about their directories, and the headers for that
+    rule.py       the decision about one peer, as a pure function
+    gate.py       applies the rule in a running member, and stores what it learns
+
+A member asks to be let in with `rafthttp/newcomer.py`, and `rafthttp/witness.py` answers."""

@@ -1,0 +1,106 @@
+"""Members that lose their disks wait, and are refilled (spec/admission.md)."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import closing, suppress
+from dataclasses import replace
+
+import pytest
+
+from kvserver.app.repair import SelfRepair
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.raft.types import HardState
+from kvserver.rafthttp.newcomer import Refill
+from tests.sim import admission_schedules as schedules
+from tests.sim.schedules import add_member
+from tests.support.sim.cluster import Cluster
+from tests.support.sim.damage import data_files
+from tests.support.sim.faults import profile_of
+from tests.support.sim.invariants import Durable
+from tests.support.sim.machine import Machine
+from tests.support.sim.scripted import Scripted
+from tests.support.storage.sim_fs import Crash
+from tests.support.tiers import sampled
+
+SEEDS = 6
+
+
+@pytest.mark.parametrize(
+    ("schedule", "size"),
+    [
+        (schedules.emptied_member_next_to_a_lagging_one, 3),
+        (schedules.disk_that_comes_back_next_to_a_lagging_member, 3),
+        (schedules.founder_of_two_voters_loses_its_disk, 1),
+    ],
+)
+def test_lost_disk_loses_no_write_and_all_members_serve_again(schedule, size: int) -> None:
+    with closing(Scripted(size, **schedules.SETTINGS)) as scripted:
+        assert not schedule(scripted)
+
+
+def test_one_of_two_voters_waits_while_the_other_has_an_unfinished_promotion() -> None:
+    """The promotion may be committed, and the two other voters may have acknowledged writes."""
+    with closing(Scripted(1, **schedules.SETTINGS)) as scripted:
+        [founder] = scripted.machines
+        survivor = add_member(scripted, "m2")
+        learner = add_member(scripted, "m3", is_learner=True)
+        scripted.run(6.0)
+        node = survivor.process.core.member.node
+        last = node.last_index
+        scripted.begin(founder.name, rpc.MemberPromoteRequest(ID=learner.process.member_id))
+        scripted.until(lambda: node.last_index > last)
+        scripted.fabric.set_cut({(founder.name, survivor.name)})
+        scripted.run(0.5)
+        schedules.write(scripted, b"acknowledged")
+        learner.crash()
+        founder.swap_disk()
+        scripted.heal()
+        founder.start()
+        scripted.run(10.0)
+        assert not founder.refills and "no quorum without it" in founder.process.newcomer.reason
+
+
+@pytest.mark.parametrize("step", sampled(list(range(2, 80, 3))))
+def test_crash_during_a_refill_keeps_the_old_files_and_the_member_returns(
+    monkeypatch, step
+) -> None:
+    refill = SelfRepair.refill
+
+    def crashing(self: SelfRepair, grant: Refill) -> None:
+        monkeypatch.setattr(SelfRepair, "refill", refill)
+        self.fs.crash_at = self.fs.calls + step
+        with suppress(Crash):
+            refill(self, grant)
+        machine.disk.crash(machine.rng)
+        monkeypatch.setattr(machine, "start", start_with_any_log)
+
+    def start_with_any_log() -> None:
+        scripted.cluster.invariants.durable[machine.name] = Durable(HardState(), 0, 0)
+        Machine.start(machine)
+
+    with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
+        machine = scripted.machines[0]
+        schedules.write(scripted, b"old")
+        schedules.lose_disk(scripted, machine)
+        schedules.write(scripted, b"new")
+        monkeypatch.setattr(SelfRepair, "refill", crashing)
+        machine.swap_disk(is_back=True)
+        machine.start()
+        scripted.until(lambda: not machine.is_damaged)
+        assert scripted.ask(machine.name, schedules.READ).kvs[0].value == b"new"
+        kept = [path for path in data_files(machine.disk) if path.endswith(".set-aside")]
+        assert any(b"old" in machine.disk.fs.read_file(path) for path in kept)
+
+
+@pytest.mark.integration
+def test_random_lost_disks_with_other_faults_violate_no_invariant() -> None:
+    seeds = (s for s in itertools.count(1) if profile_of(s, "damage").settings.has_damage)
+    refills = 0
+    for seed in itertools.islice(seeds, SEEDS):
+        profile = profile_of(seed, "damage")
+        profile = replace(profile, settings=replace(profile.settings, has_admission=True))
+        cluster = Cluster(seed, seconds=35.0, profile=profile)
+        cluster.run()
+        refills += sum(machine.refills for machine in cluster.machines.values())
+    assert refills >= SEEDS
