@@ -1,0 +1,59 @@
+"""Decides which users and roles a cluster has after an import, and refuses dangerous results."""
+
+from __future__ import annotations
+
+import shlex
+
+from kvserver.admin.access.model import ROOT, Directory, Refused
+
+
+def target_of(current: Directory, listed: Directory, *, prunes: bool) -> Directory:
+    """Return `current` with the users and roles that a file has `listed`. Raises `Refused`.
+
+    Pruning deletes the other users except root. It only empties the other roles, because a role may
+    be all that shows that a leaked certificate has its name."""
+    roles = {name: () if prunes else held for name, held in current.roles.items()}
+    roles |= listed.roles
+    if ROOT in roles:  # its permissions have no effect
+        roles[ROOT] = current.roles.get(ROOT, ())
+    users = {name: held for name, held in current.users.items() if not prunes or name == ROOT}
+    users |= listed.users
+    problems = [
+        *(
+            _problem_of_adding(name, current)
+            for name in sorted(users.keys() - current.users.keys())
+        ),
+        *(
+            _lost_root_problem(name)
+            for name, held in sorted(current.users.items())
+            if ROOT in held and ROOT not in users.get(name, ())
+        ),
+    ]
+    if any(problems):
+        raise Refused("\n".join(filter(None, problems)))
+    return Directory(roles, users)
+
+
+def _problem_of_adding(user: str, current: Directory) -> str:
+    if user == ROOT:
+        return (
+            "an import doesn't create the user root, because an unknown password would lock you "
+            "out. First run `kvctl user add root`"
+        )
+    if user in current.roles:
+        return (
+            f"there is a role {user!r}, but no user with that name. If that user was deleted, "
+            "creating it would make its old certificates work again. Choose another name, or first "
+            f"run `kvctl user add {shlex.quote(user)}`"
+        )
+    return ""
+
+
+def _lost_root_problem(user: str) -> str:
+    if user == ROOT:
+        return "the user root must keep the role root. Add the role to the user in the file"
+    return (
+        f"the user {user!r} would lose the role root, which you, a backup or the console may "
+        "need. List the user with that role, or first run "
+        f"`kvctl user revoke-role {shlex.quote(user)} root`"
+    )
