@@ -10,6 +10,8 @@ from console.domain.users.lint import unusual_range
 from console.domain.users.shapes import shape_fields
 from console.models import Cluster
 from console.pages.users.forms import access_url
+from console.templatetags.console import unix_time
+from kvserver.admin.last_use import LastUse
 from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
@@ -26,6 +28,12 @@ def name(text: str) -> str:
 def interval(span: KeyRange) -> str:
     """A range as text, for example `under /config/`. A single key is shown as it is."""
     return describe_range(span)
+
+
+@register.filter
+def last_use_text(use: LastUse) -> str:
+    """A time in the user's zone, "not seen since" a time, or "unknown"."""
+    return use.describe(lambda second: unix_time(second).replace(" ", "\N{NO-BREAK SPACE}"))
 
 
 @register.filter

@@ -19,7 +19,7 @@ from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, ranges_by_r
 from console.encryption import encrypt
 from console.equivalents import users as commands
 from console.models import Cluster, PersonalCredentials
-from console.pages.users import by_name, steps
+from console.pages.users import by_name, review, steps
 from console.pages.users.by_name import USER
 from console.pages.users.forms import (
     NewNameField,
@@ -76,14 +76,17 @@ class UserRoleForm(Form):
 @allow(Role.OPERATOR)
 @with_error_pages
 def users(request: ConsoleRequest) -> HttpResponse:
-    """List the users with their roles, filtered by the search text in the query parameter `q`."""
+    """List the users with their roles, their access and their last use. The query parameter `q`
+    filters them by name."""
     names = auth.user_names(request.reader)
     form = SearchForm(request, request.GET)
     pager = paginate(request, form.matching(names), PAGE_USERS)
+    uses = review.read_last_uses(request)
     context = users_context(request, "users") | {
         "command": ctl(request).line("user list"),
         "is_enabled": auth.is_enabled(request.reader),
-        "etcd_users": auth.users(request.reader, pager.items),
+        "rows": review.rows_of(request, pager.items, uses),
+        "uses": uses,
         "total": len(names),
         "form": form,
         "q": form.text,
@@ -147,7 +150,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("user delete", name),
         detail=f"held {', '.join(etcd_user.roles) or 'no role'}",
         carry_out=carry_out,
-        extra_context=lambda: {"etcd_user": etcd_user},
+        extra_context=lambda: {"etcd_user": etcd_user, **review.last_use_context(request, name)},
     )
 
 
@@ -178,6 +181,7 @@ def user_password(request: WriteRequest) -> HttpResponse:
         "form": form,
         "confirm_error": WRONG_NAME if is_refused else "",
         "back": USER.page(request, name),
+        **review.last_use_context(request, name),
     }
     return render(request, "users/password.html", context, status=422 if form.is_bound else 200)
 
