@@ -181,6 +181,8 @@ def test_users_and_roles(shell: Shell) -> None:
     shell.run("kvctl auth enable", "Authentication Enabled")
     shell.run("kvctl auth status", "Authentication Status: true", ETCDCTL_USER="root:second")
     shell.run("kvctl auth export", "root", ETCDCTL_USER="root:second")
+    access = "{roles: {}, users: {ann: [app]}}"
+    shell.run("kvctl auth import - --yes", "2 changes applied", access, ETCDCTL_USER="root:second")
     shell.run("kvctl auth disable", "Authentication Disabled", ETCDCTL_USER="root:second")
     shell.run("kvctl user revoke-role root root", "Role root is revoked")
     shell.run("kvctl role revoke-permission app color", "revoked")

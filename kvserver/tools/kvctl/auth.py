@@ -9,15 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import click
-import yaml
 
-from kvserver.admin.values.key_files import text_or_base64_field
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import auth_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
+from kvserver.tools.kvctl.auth_files import export_auth, import_auth
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, ask_password
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.last_use import last_used
@@ -43,7 +42,11 @@ def _change_and_print(
 # -- auth
 
 
-auth = CtlGroup("auth", help="Turn authentication on and off, and export users and roles.")
+auth = CtlGroup(
+    "auth", help="Turn authentication on and off, and export or import users and roles."
+)
+auth.add_command(export_auth)
+auth.add_command(import_auth)
 
 
 @auth.command("enable", arguments=" ", help="Require clients to sign in.")
@@ -81,44 +84,6 @@ def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         ],
         response,
     )
-
-
-@auth.command(
-    "export",
-    arguments=" ",
-    help="Print all users, roles and permissions as sorted YAML, without passwords.",
-)
-def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "auth export command does not accept any arguments")
-    connection = Connection(settings)
-    client = connection.client
-    roles = {name: client.get_role(name).perm for name in sorted(client.list_roles().roles)}
-    users = {name: client.get_user(name).roles for name in sorted(client.list_users().users)}
-    document = {
-        "roles": {name: _exported_permissions(permissions) for name, permissions in roles.items()},
-        "users": {name: sorted(granted) for name, granted in users.items()},
-    }
-    text = yaml.safe_dump(document, allow_unicode=True, sort_keys=False)
-    connection.output.show([text.removesuffix("\n")], data=document)
-
-
-def _exported_permissions(permissions: Sequence[auth_pb2.Permission]) -> list[dict[str, str]]:
-    """Describe permissions with the words of `role grant-permission`."""
-    exported = []
-    for one in sorted(permissions, key=lambda one: (one.key, one.range_end, one.permType)):
-        if not one.range_end:
-            keys = {"key": one.key}
-        elif one.range_end == FROM_NUL:
-            keys = {"prefix": b""} if one.key in (b"", b"\0") else {"from_key": one.key}
-        elif one.range_end == prefix_end(one.key):
-            keys = {"prefix": one.key}
-        else:
-            keys = {"key": one.key, "range_end": one.range_end}
-        fields = {"permission": auth_pb2.Permission.Type.Name(one.permType).lower()}
-        for name, key in keys.items():
-            fields |= text_or_base64_field(name, key)
-        exported.append(fields)
-    return exported
 
 
 # -- user

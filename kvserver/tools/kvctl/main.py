@@ -98,6 +98,7 @@ class RootGroup(CtlGroup):
     )
     text_only = frozenset(
         {"edit", "undelete", "tree", "export", "import", "top", "kubernetes", "guide", "options"}
+        | {"auth import"}
         | {"backup init", "backup run", "backup download", "backup delete"}
     )
 

@@ -1,0 +1,201 @@
+"""`kvctl auth export` and `kvctl auth import`: users and roles as a file."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Container, Iterator, Sequence
+
+from kvserver.admin.access.cluster import apply_step, paced, read_directory
+from kvserver.admin.access.document import document_of, read_access_file, yaml_of
+from kvserver.admin.access.model import Action, Directory, Refused, Step
+from kvserver.admin.access.plan import plan
+from kvserver.admin.access.target import target_of
+from kvserver.admin.auth_status import auth_status
+from kvserver.admin.deletion_guard import objection
+from kvserver.client import CallFailed, Client
+from kvserver.errors import Code
+from kvserver.tools.cli.arguments import (
+    EXIT_BAD_INPUT,
+    EXIT_FAILED,
+    CommandFailed,
+    Switch,
+    expect_count,
+)
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.applying import (
+    STANDARD_INPUT,
+    ApplyOptions,
+    apply_options,
+    input_errors,
+    opened,
+    repeated_command,
+)
+from kvserver.tools.kvctl.clients import range_text
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlSettings,
+    connect_to_all_members,
+    ctl_command,
+    failure_text,
+)
+from kvserver.tools.kvctl.interruption import deferred_signals
+from kvserver.tools.kvctl.last_use import last_use_text, read_last_uses
+
+JWT_WARNING = (
+    "! If the cluster uses JWTs, these changes invalidate all of them. A client that doesn't "
+    "authenticate again, such as one with a fixed JWT, stops working until it gets a new token."
+)
+SIGNS = {
+    Action.DELETE_USER: "-",
+    Action.REVOKE_ROLE: "-",
+    Action.REVOKE_PERMISSION: "-",
+    Action.CHANGE_PERMISSION: "~",
+}
+"""The signs of the preview. All other actions have a plus."""
+
+
+@ctl_command(
+    "export",
+    arguments=" ",
+    help="Print all users, roles and permissions as sorted YAML, without passwords.",
+)
+def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    expect_count(arguments, 0, "auth export command does not accept any arguments")
+    connection = Connection(settings)
+    directory = read_directory(connection.client)
+    connection.output.show([yaml_of(directory).removesuffix("\n")], data=document_of(directory))
+
+
+@ctl_command(
+    "import",
+    arguments="<file>",
+    help="Apply the users and roles of a file in the form of `auth export`, after a preview. Other "
+    "users and roles stay as they are, unless you add --prune. Use - for standard input.",
+)
+@Switch.option("--prune", help="delete the other users except root, and empty the other roles")
+@Switch.option("--diff", help="has no effect, because the preview already shows every change")
+@apply_options(
+    "the exact number of users that --prune deletes; required if they are more than half of all "
+    "users"
+)
+def import_auth(
+    settings: CtlSettings, arguments: tuple[str, ...], prune: bool, diff: bool, apply: ApplyOptions
+) -> None:
+    expect_count(arguments, 1, "auth import needs one file, or - for standard input")
+    [name] = arguments
+    apply.check(reads_standard_input=name == STANDARD_INPUT, prunes=prune)
+    with opened(name) as stream:
+        file = read_access_file(stream)
+    client = Connection(settings).client
+    current = read_directory(client)
+    with input_errors(name):
+        file.check_roles(current, prunes=prune)
+    try:
+        steps = plan(current, target_of(current, file.directory, prunes=prune))
+    except Refused as refusal:
+        if apply.exit_code:  # an administrator who was added by hand is drift too
+            write_lines(f"! {line}" for line in str(refusal).splitlines())
+        apply.check_drift(name, differs=True)
+        raise CommandFailed(f"nothing was changed: {refusal}", EXIT_BAD_INPUT) from None
+    affects_clients = bool(steps) and _may_need_tokens(client)
+    write_lines(_preview(settings, steps, file.without_password))
+    print(_counted(len(steps), "change"))
+    if affects_clients:
+        print(JWT_WARNING)
+    apply.check_drift(name, differs=bool(steps))
+    deletions = len(_users(steps, Action.DELETE_USER))
+    _check_deletions(deletions, current, apply)
+    deleting = f", and delete {_counted(deletions, 'user')}" if deletions else ""
+    revokes = any(step.action in SIGNS for step in steps)
+    if not steps or not apply.is_confirmed(f"Apply these changes{deleting}?", deletes=revokes):
+        return
+    if read_directory(client) != current:
+        raise CommandFailed(
+            "nothing was changed, because users or roles have changed since the preview. Run the "
+            "import again"
+        )
+    _write(client, steps, file.without_password, pauses=affects_clients)
+
+
+def _may_need_tokens(client: Client) -> bool:
+    """Whether authentication is enabled, or the cluster is too old to say so."""
+    try:
+        return auth_status(client).enabled
+    except CallFailed as failure:
+        if failure.code is not Code.UNIMPLEMENTED:
+            raise
+        return True
+
+
+def _preview(
+    settings: CtlSettings, steps: Sequence[Step], without_password: Container[str]
+) -> Iterator[str]:
+    notes = {
+        user: " (without a password)"
+        for user in _users(steps, Action.ADD_USER)
+        if user in without_password
+    }
+    if deleted := _users(steps, Action.DELETE_USER):
+        uses = read_last_uses(connect_to_all_members(settings))
+        notes |= {user: f" (last use: {last_use_text(uses.of(user))})" for user in deleted}
+    for step in steps:
+        if step.permission:
+            keys = range_text(*step.permission.bounds)
+            text = f"role {step.role}: {step.permission.kind} {keys}"
+        elif step.user and step.role:
+            text = f"user {step.user}: role {step.role}"
+        elif step.user:
+            text = f"user {step.user}{notes.get(step.user, '')}"
+        else:
+            text = f"role {step.role}"
+        yield f"{SIGNS.get(step.action, '+')} {one_line(text)}"
+
+
+def _check_deletions(count: int, current: Directory, apply: ApplyOptions) -> None:
+    total = len(current.users)
+    if reason := objection(count, total, apply.expect_deletions):
+        raise CommandFailed(
+            f"the import would delete {count} of {total} users, {reason}. Nothing was changed. "
+            "Check the file. If you do want to delete these users, state their number in "
+            "--expect-deletions",
+            EXIT_BAD_INPUT,
+        )
+
+
+def _write(
+    client: Client, steps: Sequence[Step], without_password: Container[str], *, pauses: bool
+) -> None:
+    done = 0
+    try:
+        with deferred_signals() as interruption:
+            for step in paced(steps) if pauses else steps:
+                if interruption.name:
+                    reason = f"interrupted by {interruption.name}"
+                    raise _stopped(steps, done, reason, interruption.status)
+                apply_step(client, step, without_password)
+                done += 1
+        print(f"{_counted(done, 'change')} applied")
+    except CallFailed as failure:
+        raise _stopped(steps, done, failure_text(failure), EXIT_FAILED) from None
+    finally:  # a repeated import wouldn't know that these users are new
+        for user in _users(steps[:done], Action.ADD_USER):
+            if user not in without_password:
+                print(one_line(f"Set a password with: kvctl user passwd {shlex.quote(user)}"))
+
+
+def _stopped(steps: Sequence[Step], done: int, reason: str, status: int) -> CommandFailed:
+    deletions = len(_users(steps[done:], Action.DELETE_USER))
+    command = repeated_command(expect_deletions=deletions or None)
+    return CommandFailed(
+        f"{reason}. {done} of {len(steps)} changes were applied. To finish, run:\n  {command}",
+        status,
+    )
+
+
+def _users(steps: Sequence[Step], action: Action) -> list[str]:
+    return [step.user for step in steps if step.action is action]
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"

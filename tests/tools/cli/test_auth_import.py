@@ -1,0 +1,278 @@
+"""`kvctl auth import` on Keydeck and on etcd, with authentication enabled."""
+
+from __future__ import annotations
+
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from threading import Event
+
+import pytest
+import yaml
+
+from kvserver.client import CallFailed, Client
+from kvserver.errors import Code
+from kvserver.tools.kvctl import auth_files
+from tests.support.access.clusters import FAST_HASHES, AuthAdmin
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import kinds
+from tests.tools.cli.calling import call
+
+SHOP = """\
+roles:
+  shop:
+  - {permission: readwrite, prefix: /shop/}
+users:
+  checkout: [shop]
+"""
+NOTHING = "roles: {}\nusers: {}\n"
+
+
+class Cluster:
+    """Runs kvctl as root."""
+
+    def __init__(self, member, path):
+        self.member = member
+        self.path = path
+
+    def client(self, user="root", password="pw"):
+        return Client(self.member.client_url, user=user, password=password, timeout_seconds=60)
+
+    def kvctl(self, *arguments, stdin=b""):
+        return call(
+            *arguments,
+            stdin=stdin,
+            ETCDCTL_ENDPOINTS=self.member.client_url,
+            ETCDCTL_USER="root:pw",
+            ETCDCTL_COMMAND_TIMEOUT="60s",
+        )
+
+    def imported(self, text, *options, stdin=b""):
+        self.path.write_text(text)
+        return self.kvctl("auth", "import", str(self.path), *options, stdin=stdin)
+
+    def apply(self, text, *options):
+        result = self.imported(text, "--yes", *options)
+        assert result.code == 0, result
+        return result.out
+
+    def refusal(self, text, *options):
+        before = self.exported()
+        result = self.imported(text, "--yes", *options)
+        assert (result.code, self.exported()) == (3, before), result
+        return result.err
+
+    def exported(self):
+        return yaml.safe_load(self.kvctl("auth", "export").out)
+
+
+@pytest.fixture(scope="module", params=kinds())
+def member(request, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("auth")
+    with running_cluster(request.param, directory, flags=[FAST_HASHES]) as [member]:
+        yield member
+
+
+@pytest.fixture
+def cluster(member, tmp_path):
+    with member.client() as client:
+        AuthAdmin(client).clear()
+        AuthAdmin(client).enable("pw")
+    cluster = Cluster(member, tmp_path / "access.yaml")
+    yield cluster
+    cluster.kvctl("auth", "disable")
+
+
+def test_import_creates_a_team_and_a_second_run_changes_nothing(cluster):
+    assert cluster.apply(SHOP).splitlines() == [
+        "+ user checkout",
+        "+ role shop",
+        "+ role shop: readwrite under '/shop/'",
+        "+ user checkout: role shop",
+        "4 changes",
+        auth_files.JWT_WARNING,
+        "4 changes applied",
+        "Set a password with: kvctl user passwd checkout",
+    ]
+    cluster.kvctl("user", "passwd", "checkout", "--interactive=false", stdin=b"secret\n")
+    assert cluster.apply(SHOP, "--prune") == "0 changes\n"
+    with cluster.client("checkout", "secret") as client:
+        client.put("/shop/currency", "EUR")
+
+
+def test_export_restores_every_form_of_permission(cluster):
+    with cluster.client() as client:
+        client.add_role("odd")
+        for kind, *keys in [
+            ("read", b"a", b""),
+            ("write", b"a", b"c"),
+            ("readwrite", b"a\xff", b"b"),
+            ("read", b"z", b"\0"),
+            ("write", b"\0", b"\0"),
+        ]:
+            client.grant_permission("odd", kind, *keys)
+    text = cluster.kvctl("auth", "export").out
+    as_json = cluster.kvctl("auth", "export", "-w", "json").out
+    cluster.kvctl("role", "delete", "odd")
+    cluster.apply(text)
+    assert cluster.kvctl("auth", "export").out == text
+    assert cluster.apply(as_json, "--prune") == "0 changes\n"
+
+
+def test_new_users_have_an_unknown_password_or_none(cluster):
+    out = cluster.apply("roles: {}\nusers: {ann: [], app: []}\nwithout_password: [app]")
+    assert "+ user app (without a password)" in out
+    assert "passwd ann" in out and "passwd app" not in out
+    for user, message in [("ann", "invalid user ID or password"), ("app", "no password user")]:
+        with cluster.client(user, user) as client, pytest.raises(CallFailed, match=message):
+            client.get("key")
+
+
+def test_only_listed_users_and_roles_change_without_prune(cluster):
+    cluster.apply(SHOP + "  ann: [shop]\n  bob: [shop]\n")
+    out = cluster.apply(SHOP.replace("readwrite", "read") + "  ann: []\n")
+    assert "~ role shop: read under '/shop/'\n- user ann: role shop\n2 changes" in out
+    assert cluster.exported()["users"]["bob"] == ["shop"]
+
+
+def test_prune_deletes_users_but_keeps_root_and_empty_roles(cluster):
+    cluster.apply(SHOP)
+    out = cluster.apply(NOTHING, "--prune")
+    last_use = "not seen since" if cluster.member.is_keydeck else "unknown"
+    assert f"- user checkout (last use: {last_use}" in out
+    assert cluster.exported()["users"] == {"root": ["root"]}
+    assert cluster.exported()["roles"]["shop"] == []
+    assert cluster.imported(NOTHING, "--prune", "--dry-run", "--exit-code").code == 0
+
+
+def test_deleting_most_users_needs_their_exact_number(cluster):
+    cluster.apply(SHOP + "  ann: []\n")
+    assert "2 of 3 users, which is more than half" in cluster.refusal(NOTHING, "--prune")
+    assert "but you expect 1" in cluster.refusal(NOTHING, "--prune", "--expect-deletions=1")
+    cluster.apply(NOTHING, "--prune", "--expect-deletions=2")
+    assert list(cluster.exported()["users"]) == ["root"]
+
+
+def test_role_root_is_granted_but_never_taken_away(cluster):
+    cluster.apply("roles: {}\nusers: {backup: [root]}")
+    advice = "kvctl user revoke-role backup root"
+    assert advice in cluster.refusal(NOTHING, "--prune")
+    assert advice in cluster.refusal("roles: {}\nusers: {backup: []}")
+    assert "root must keep the role root" in cluster.refusal("roles: {}\nusers: {root: []}")
+    drift = cluster.imported(NOTHING, "--prune", "--dry-run", "--exit-code")
+    assert drift.code == 1 and advice in drift.out
+    cluster.kvctl(*advice.split()[1:])
+    assert "- user backup" in cluster.apply(NOTHING, "--prune")
+
+
+def test_user_root_is_not_created_with_an_unknown_password(cluster):
+    text = cluster.kvctl("auth", "export").out
+    cluster.kvctl("auth", "disable")
+    cluster.kvctl("user", "delete", "root")
+    assert "kvctl user add root" in cluster.refusal(text)
+    cluster.kvctl("user", "add", "root:pw")
+    assert cluster.apply(text) == "+ user root: role root\n1 change\n1 change applied\n"
+
+
+def test_old_file_does_not_revive_a_deleted_application(cluster):
+    old_file = SHOP.replace("checkout", "shop")
+    cluster.apply(old_file)
+    cluster.apply(NOTHING, "--prune")
+    assert "old certificates work again" in cluster.refusal(old_file)
+    cluster.kvctl("user", "add", "shop", "--no-password")
+    cluster.apply(old_file)
+
+
+def test_role_that_the_file_lacks_must_exist_and_survive(cluster):
+    text = "roles: {}\nusers:\n  ann: [shop]\n"
+    assert "access.yaml: line 3: unknown role 'shop'" in cluster.refusal(text)
+    cluster.apply(SHOP)
+    assert "line 3: --prune would empty the role 'shop'" in cluster.refusal(text, "--prune")
+    cluster.apply(text)
+
+
+def test_status_1_means_drift_and_nothing_else(cluster):
+    check = ("--dry-run", "--exit-code")
+    assert cluster.imported(SHOP, *check).code == 1
+    assert cluster.imported(SHOP + "typo", *check).code == 3
+    assert cluster.kvctl("auth", "import", "missing.yaml", *check).code == 2
+    assert cluster.kvctl("auth", "import", "-", "--yes", stdin=SHOP.encode()).code == 0
+    assert cluster.imported(SHOP, *check).code == 0
+
+
+@pytest.mark.parametrize(("answer", "remains"), [(b"\n", True), (b"", True), (b"y\n", False)])
+def test_deletion_needs_an_explicit_yes(cluster, answer, remains):
+    cluster.apply(SHOP)
+    assert "and delete 1 user?" in cluster.imported(NOTHING, "--prune", stdin=answer).out
+    assert ("checkout" in cluster.exported()["users"]) == remains
+
+
+def test_change_during_the_confirmation_stops_the_import(cluster, monkeypatch):
+    with cluster.client() as client:
+        monkeypatch.setattr("click.confirm", lambda *_, **__: client.add_role("other"))
+        result = cluster.imported(SHOP)
+    assert result.code == 1 and "changed since the preview" in result.err
+    assert "checkout" not in cluster.exported()["users"]
+
+
+@pytest.mark.parametrize("done", [1, 3, 4])
+def test_stopped_import_prints_the_command_that_finishes_it(cluster, monkeypatch, done):
+    cluster.apply("roles: {}\nusers: {a: [], b: []}")
+    text = SHOP.replace("checkout", "shop")
+    apply_step = auth_files.apply_step
+    calls = iter(range(done))
+
+    def fail_later(*arguments):
+        if next(calls, None) is None:
+            raise CallFailed(Code.UNAVAILABLE, "etcdserver: no leader", "", was_sent=False)
+        apply_step(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(auth_files, "apply_step", fail_later)
+        stopped = cluster.imported(text, "--prune", "--expect-deletions=2", "--yes")
+    assert f"{done} of 6 changes were applied" in stopped.err
+    [command] = [line for line in stopped.err.splitlines() if "kvctl auth import" in line]
+    finished = cluster.kvctl(*shlex.split(command)[1:])
+    assert finished.code == 0, finished
+    assert (stopped.out + finished.out).count("kvctl user passwd shop") == 1
+    assert cluster.apply(text, "--prune") == "0 changes\n"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", kinds())
+@pytest.mark.parametrize("tokens", ["simple", "jwt"])
+def test_writers_and_a_watcher_get_no_errors_during_200_changes(kind, tokens, tmp_path):
+    """The writers' role is renamed too. Passwords have the default cost, so logins are slow."""
+    key = tmp_path / "key"
+    key.write_text("k" * 32)
+    flags = [f"--auth-token=jwt,sign-method=HS256,priv-key={key}"] if tokens == "jwt" else []
+    others = {f"team{n}": [{"permission": "read", "prefix": f"/{n}/"}] for n in range(98)}
+    document = yaml.safe_load(SHOP.replace("shop:", "store:").replace("[shop]", "[store]"))
+    document["roles"] |= others
+    stop = Event()
+
+    def write(client):
+        count = 0
+        while not count or not stop.wait(0.01):
+            client.put("/shop/key", "value")
+            count += 1
+        return count
+
+    with running_cluster(kind, tmp_path, flags=flags) as [member], ExitStack() as stack:
+        cluster = Cluster(member, tmp_path / "access.yaml")
+        admin = AuthAdmin(stack.enter_context(member.client()))
+        admin.role("shop", (2, b"/shop/", b"/shop0"))
+        admin.user("checkout", "shop")
+        admin.enable("pw")
+        watcher, *writers = [stack.enter_context(cluster.client("checkout")) for _ in range(4)]
+        watch = stack.enter_context(watcher.watch("/shop/key"))
+        with ThreadPoolExecutor() as pool:
+            counts = pool.map(write, writers)
+            try:
+                out = cluster.apply(yaml.safe_dump(document), "--prune")
+            finally:
+                stop.set()
+            total = sum(counts)
+        assert "201 changes applied" in out
+        events = iter(watch)
+        assert [next(events).kv.version for _ in range(total)] == list(range(1, total + 1))
