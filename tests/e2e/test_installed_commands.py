@@ -183,6 +183,7 @@ def test_users_and_roles(shell: Shell) -> None:
     shell.run("kvctl auth export", "root", ETCDCTL_USER="root:second")
     access = "{roles: {}, users: {ann: [app]}}"
     shell.run("kvctl auth import - --yes", "2 changes applied", access, ETCDCTL_USER="root:second")
+    shell.run("kvctl user last-used ann", "not seen since", ETCDCTL_USER="root:second")
     shell.run("kvctl auth disable", "Authentication Disabled", ETCDCTL_USER="root:second")
     shell.run("kvctl user revoke-role root root", "Role root is revoked")
     shell.run("kvctl role revoke-permission app color", "revoked")
