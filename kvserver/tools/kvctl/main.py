@@ -13,6 +13,7 @@ import click
 
 from kvserver.platform.inherited import reset_inherited_state
 from kvserver.tools.cli.arguments import (
+    EXIT_FAILED,
     Command,
     completion_command,
     help_command,
@@ -156,7 +157,11 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 def main() -> NoReturn:
     reset_inherited_state()
     prepare_process()
-    use_machine_defaults()
+    try:
+        use_machine_defaults()
+    except SystemExit as failure:
+        print(failure.code, file=sys.stderr)
+        sys.exit(with_drift_status(sys.argv[1:], lambda: EXIT_FAILED))
     try:
         code = run_kvctl(sys.argv[1:])
     except SystemExit as exit_request:
