@@ -64,7 +64,7 @@ def check_users(visitor: Visitor) -> None:
         _check_numbers(page, texts(page, "tbody th a"), sorted(existing[-1]))
         for row in select(page, "tbody tr"):
             shown.append(text_of(row, "th a"))
-            assert texts(row, "td a") == sorted(users[shown[-1]])
+            assert texts(row, "[data-label=Roles] a") == sorted(users[shown[-1]])
     assert_each_once(shown, existing or [set()])
 
 
