@@ -29,6 +29,7 @@ def read_file(path: str) -> Options:
         flag = flags.get(_folded(names))
         if flag is None:
             options.log("warn", "unrecognized key in the configuration file", key=".".join(names))
+            options.unknown_keys[".".join(names)] = value
         elif value is not None and (value != "" or flag.kind is STRING):
             try:
                 options.values[flag.name] = _file_value(flag, value)

@@ -224,6 +224,13 @@ def _check_certificates(config: Config) -> None:
                 f"TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for "
                 f"{kind} url {url} with HTTPS scheme",
             )
+        requires_certificates = config.peer_client_cert_auth if prefix else config.client_cert_auth
+        _reject_if(
+            requires_certificates and not any(map(_is_tls, urls)),
+            f"--{prefix}client-cert-auth has no effect, because no URL in --listen-{kind}-urls "
+            "begins with https://, so anyone could connect without a certificate. Use https:// "
+            f"URLs, or remove --{prefix}client-cert-auth until you do",
+        )
 
 
 def _check_gates(config: Config) -> None:

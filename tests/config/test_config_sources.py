@@ -407,7 +407,7 @@ log-level: warn
 heartbeat-interval: 200
 grpc-keepalive-min-time: 3000000000
 corrupt-check-time: 10s
-listen-client-urls: http://127.0.0.1:2,http://127.0.0.1:1
+listen-client-urls: https://127.0.0.1:2,http://127.0.0.1:1
 advertise-client-urls: http://127.0.0.1:1
 cors: "https://a,https://b"
 cipher-suites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256]
@@ -434,7 +434,7 @@ discovery-config:
     assert config.heartbeat_interval == 200
     assert config.grpc_keepalive_min_time == 3.0
     assert config.corrupt_check_time == 10.0
-    assert config.listen_client_urls == ("http://127.0.0.1:1", "http://127.0.0.1:2")
+    assert config.listen_client_urls == ("http://127.0.0.1:1", "https://127.0.0.1:2")
     assert config.cors == ("https://a", "https://b")
     assert config.has_feature("LeaseCheckpoint")
     assert config.compaction_batch_limit == 12
