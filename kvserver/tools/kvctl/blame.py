@@ -103,7 +103,8 @@ def _print_changes(settings: CtlSettings, query: Query) -> None:
     found = _in_backup(query, limit) if query.backup_url else _in_cluster(settings, query, limit)
     events = found.events[: query.limit or None]
     data = [_change_row(event, found.authors.get(event.kv.mod_revision)) for event in events]
-    output.show(_format_rows(data), data=data)
+    is_hidden = any(author.is_address_hidden for author in found.authors.values())
+    output.show(_format_rows(data, "hidden address" if is_hidden else "unknown address"), data=data)
     if len(found.events) > len(events):
         print("Older changes exist; raise --limit to see them", file=sys.stderr)
     elif found.note:
@@ -150,13 +151,13 @@ def _change_row(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[
     }
 
 
-def _format_rows(rows: list[dict[str, object]]) -> list[str]:
+def _format_rows(rows: list[dict[str, object]], no_address: str) -> list[str]:
     shown_rows = [
         (
             str(row["revision"]),
             str(row["time"] or "unknown time"),
             one_line(str(row["user"] or "-")),
-            str(row["address"] or "unknown address"),
+            str(row["address"] or no_address),
             str(row["request"] or "-"),
             f"{'deleted ' if row['type'] == 'DELETE' else ''}{one_line(row['key'])}",  # type: ignore[arg-type]
         )

@@ -71,6 +71,7 @@ def test_authors_of_own_keys_are_shown_without_addresses(
         return
     changes = json.loads(result.out)
     assert changes[0]["user"] == "root" and not any(change["address"] for change in changes)
+    assert "hidden address" in shop(*command.split()).out
 
 
 @pytest.mark.parametrize("command", ["get /shop/same", "export /shop/", "diff /shop/"])
