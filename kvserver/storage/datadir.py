@@ -14,6 +14,7 @@
                *.snap *.snap.db raft snapshots, and databases received from the leader (snap/)
         wal/   *.wal            the raft log (wal/), unless --wal-dir names another directory
         authors/                who wrote each revision (author_files.py)
+        before-force-*.db       the history before a forced start (app/history_snapshot.py)
       fixtures/                 self-signed TLS certificates
       set-aside/                earlier data, moved there by `keydeck join` or `keydeck restore`
 
