@@ -19,6 +19,7 @@ import yaml
 
 from kvserver.admin.access.model import KINDS, ROOT, Directory, Permission
 from kvserver.admin.values.key_files import NEEDS_ESCAPE, text_or_base64_field
+from kvserver.admin.values.key_mappings import YAML_NUMBER
 from kvserver.admin.values.key_syntax import KeyFileError, Text, yaml_mapping
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_end, prefix_range
 from kvserver.limits import AUTH_NAME_BYTES_MAX
@@ -44,9 +45,12 @@ def yaml_of(directory: Directory) -> str:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Escapes unusual line breaks, which PyYAML would write in a form that changes them."""
+    """Escapes unusual line breaks, which PyYAML would write in a form that changes them, and
+    quotes text that other readers would take for a number."""
 
     def represent_scalar(self, tag: str, value: str, style: str | None = None) -> yaml.ScalarNode:
+        if YAML_NUMBER.fullmatch(value):
+            style = "'"
         return super().represent_scalar(tag, value, '"' if NEEDS_ESCAPE.search(value) else style)
 
 

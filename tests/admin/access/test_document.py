@@ -128,3 +128,8 @@ def test_password_in_the_file_is_refused_and_not_repeated():
     with pytest.raises(KeyFileError) as raised:
         read(SAMPLE.replace("[shop]", "{password: hunter2}"))
     assert "hunter2" not in str(raised.value)
+
+
+def test_name_that_yaml_1_2_takes_for_a_number_is_quoted() -> None:
+    text = yaml_of(Directory({"1e3": ()}, {"089": frozenset({"1e3"})}))
+    assert text == "roles:\n  '1e3': []\nusers:\n  '089':\n  - '1e3'\n"
