@@ -41,6 +41,21 @@ class RecordedAuthor:
     at: datetime | None
     user: str
     address: str
+    request: str = ""
+    is_address_hidden: bool = False
+
+    @classmethod
+    def of(cls, author: changes_pb2.Author) -> RecordedAuthor:
+        at = datetime.fromtimestamp(author.time, UTC) if author.time else None
+        address = author.address.rpartition(":")[0].strip("[]")
+        return cls(at, author.user, address, author.request, author.is_address_hidden)
+
+    @property
+    def name(self) -> str:
+        """The user, or else the address."""
+        if self.user.startswith("(for "):  # an account without a user
+            return f"{self.address} {self.user}"
+        return self.user or self.address
 
 
 @dataclass(slots=True)
@@ -48,11 +63,13 @@ class AuthorLookup:
     """The authors that the members returned, by revision, and why others may be missing.
 
     `is_refused` means that the members record no authors, or don't show them to this user.
-    `unanswered` has the names of the members whose records couldn't be read."""
+    `unanswered` has the names of the members whose records couldn't be read, and `etcd_members`
+    of those that record none."""
 
     authors: dict[int, RecordedAuthor] = field(default_factory=dict)
     is_refused: bool = False
     unanswered: set[str] = field(default_factory=set)
+    etcd_members: set[str] = field(default_factory=set)
 
 
 _refused_until: dict[tuple[int, datetime, str], float] = {}
@@ -94,17 +111,18 @@ def authors_if_quick(cluster: Cluster, revisions: Collection[int]) -> dict[int, 
 
 
 def authors_from_all_members(
-    cluster: Cluster, health: Health, revisions: Collection[int]
+    cluster: Cluster, health: Health, revisions: Collection[int], seconds: float = 0.0
 ) -> AuthorLookup:
     """Ask every member that responded in `health` for the authors, and wait for each. Only the
-    member that received a write knows the client's address. Raises `ClusterError` if no member
-    answers."""
+    member that received a write knows the client's address. `seconds` replaces the long default
+    timeout. Raises `ClusterError` if no member answers."""
     members = [row.member for row in health.rows]
     names = {Endpoint.parse(member.reached_at): member.label for member in members if member.status}
     endpoints = list(names) or clients.of(cluster).config.endpoints
     with cluster_errors():
-        lookup = _look_up(cluster, endpoints, revisions, SEARCH_CALL_SECONDS)
+        lookup = _look_up(cluster, endpoints, revisions, seconds or SEARCH_CALL_SECONDS)
     lookup.unanswered = {names.get(Endpoint.parse(url), url) for url in lookup.unanswered}
+    lookup.etcd_members = {names.get(Endpoint.parse(url), url) for url in lookup.etcd_members}
     if names:
         lookup.unanswered |= {member.label for member in members if not member.status}
     return lookup
@@ -117,7 +135,7 @@ def _look_up(
     seconds: float,
     others_seconds: float | None = None,
 ) -> AuthorLookup:
-    """Ask `endpoints` with the timeouts of `fan_out`. In the result, `unanswered` has endpoints
+    """Ask `endpoints` with the timeouts of `fan_out`. In the result, the sets have endpoints
     instead of names. Raises `CallFailed` if no member returns its records or refuses."""
     connection = cluster.pk, cluster.changed_at, cluster.user_name
     with _lock:
@@ -133,15 +151,13 @@ def _look_up(
         for answer in answers:
             if answer.failure and answer.failure.code not in REFUSALS:
                 lookup.unanswered.add(str(answer.endpoint))
+            elif answer.failure and answer.failure.code is Code.UNIMPLEMENTED:
+                lookup.etcd_members.add(str(answer.endpoint))
         return answers
 
     try:
         for revision, author in read_authors(ask, revisions).items():
-            lookup.authors[revision] = RecordedAuthor(
-                datetime.fromtimestamp(author.time, UTC) if author.time else None,
-                author.user,
-                author.address.rpartition(":")[0].strip("[]"),
-            )
+            lookup.authors[revision] = RecordedAuthor.of(author)
     except CallFailed as error:
         if error.code not in REFUSALS:
             raise

@@ -183,10 +183,7 @@ def _members_changes(
     changes = {revision: Change(*sampled.interval(revision)) for revision in revisions}
     for revision, known in authors.items():
         since, until = sampled.interval(revision)
-        author = known.user or known.address
-        if author.startswith("(for "):  # an account without a user
-            author = f"{known.address} {author}"
-        changes[revision] = Change(known.at or since, known.at or until, author, known.address)
+        changes[revision] = Change(known.at or since, known.at or until, known.name, known.address)
     return changes
 
 

@@ -234,6 +234,13 @@ PAGES: dict[str, tuple[str, ...]] = {
     "browse_snapshot": (
         "The keys at the time of the snapshot. Nothing on this page changes the cluster.",
     ),
+    **dict.fromkeys(
+        ("backup_history", "backup_revision"),
+        (
+            "The changes that the continuous backup has stored, including those that the cluster "
+            "has compacted. Restore previous shows a preview of the values that it would write.",
+        ),
+    ),
     "snapshot_key": (
         "One key in the snapshot and in the cluster. Restoring it writes a new version, which you "
         "can undo like any other write.",
@@ -248,6 +255,9 @@ PAGES: dict[str, tuple[str, ...]] = {
 GUIDES = {
     "jobs": "console#change-many-keys",
     "history": "recovery#keys-were-deleted-or-overwritten",
+    **dict.fromkeys(
+        ("backup_history", "backup_revision"), "continuous-backup#see-who-changed-what"
+    ),
     "leases": "guarantees#leases-and-locks",
     "watch": "guarantees#watches",
     "users": "users",

@@ -43,7 +43,7 @@ changes, retention keeps the whole timeline.
 """
 
 from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, read_catalog
-from kvserver.backup.change_log import ChangeLog
+from kvserver.backup.change_log import FIRST_WRITE_REVISION, ChangeLog, Position, Times
 from kvserver.backup.errors import (
     Damaged,
     ForeignBackup,
@@ -52,6 +52,7 @@ from kvserver.backup.errors import (
     TargetError,
 )
 from kvserver.backup.format import Loss, StoredSnapshot, list_losses, time_text, times_in
+from kvserver.backup.index import CREATE, DELETE, Entry
 from kvserver.backup.initialization import init_backup, is_initialized
 from kvserver.backup.policy import Policy
 from kvserver.backup.restore import Restored, iterate_keys, read_keys, snapshot_file, write_snapshot
@@ -69,9 +70,13 @@ from kvserver.backup.verification import (
 )
 
 __all__ = [
+    "CREATE",
+    "DELETE",
+    "FIRST_WRITE_REVISION",
     "Catalog",
     "ChangeLog",
     "Damaged",
+    "Entry",
     "ForeignBackup",
     "Loss",
     "Moment",
@@ -79,6 +84,7 @@ __all__ = [
     "NotRestorable",
     "Period",
     "Policy",
+    "Position",
     "Restored",
     "Retention",
     "Runner",
@@ -88,6 +94,7 @@ __all__ = [
     "Target",
     "TargetError",
     "Timeline",
+    "Times",
     "apply_retention",
     "check_deletable",
     "check_newest_snapshots",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench import console_access, console_pages, tools
+from bench import backup_log, console_access, console_pages, tools
 from bench.__main__ import main
 from bench.throughput import LOADS
 
@@ -77,6 +77,13 @@ def test_access_benchmark_follows_the_progress_of_a_reading(
 ) -> None:
     console_access.main(["--only=etcd", "--users=210", "--roles=3", "--permissions=2"])
     assert "| /roles | 3 |" in capsys.readouterr().out
+
+
+@pytest.mark.system("bench")
+def test_backup_log_benchmark_finds_the_changes(capsys: pytest.CaptureFixture[str]) -> None:
+    backup_log.main(["--hours=3", "--snapshot-hours=1"])
+    table = capsys.readouterr().out
+    assert "| log | 50 |" in table and "| /history/backup? | 40 |" in table
 
 
 @pytest.mark.system("bench")

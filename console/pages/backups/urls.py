@@ -1,8 +1,14 @@
-"""URLs of snapshots and uploaded backups."""
+"""URLs of snapshots, uploaded backups, and the changes in the continuous backup."""
 
 from django.urls import path
 
-from console.pages.backups import views_backup, views_page, views_snapshots, views_uploads
+from console.pages.backups import (
+    views_backup,
+    views_changes,
+    views_page,
+    views_snapshots,
+    views_uploads,
+)
 
 pages = [
     path("/maintenance/snapshots", views_page.snapshots, name="snapshots"),
@@ -43,4 +49,7 @@ pages = [
     path("/maintenance/snapshots/remove", views_uploads.remove_upload, name="remove_upload"),
     path("/maintenance/snapshots/browse", views_backup.browse, name="browse_snapshot"),
     path("/maintenance/snapshots/key", views_backup.snapshot_key, name="snapshot_key"),
+    path("/history/backup", views_changes.backup_history, name="backup_history"),
+    path("/history/backup/revision", views_changes.backup_revision, name="backup_revision"),
+    path("/history/backup/restore", views_changes.backup_restore, name="backup_restore"),
 ]

@@ -18,11 +18,12 @@ from console.domain.records import Event
 from console.domain.transfer.prefixes import common_folder
 from console.monitoring.authors import AuthorFilter, changes_of
 from console.monitoring.time_lookup import revision_bounds
+from console.pages.history.backup_link import backup_url
 from console.pages.history.forms import HistoryForm
 from console.pages.history.older import older_search, query_pairs, replay_from
 from console.web.access import ConsoleRequest
 from console.web.change_filter import active_filters, filter_url
-from console.web.change_rows import read_page
+from console.web.change_rows import read_page, unknown_authors, with_reasons
 from console.web.key_urls import pairs_url
 from kvserver.admin.history.replay_limit import REVISION_LIMITS
 
@@ -46,13 +47,14 @@ def timeline(request: ConsoleRequest, form: HistoryForm) -> dict[str, Any]:
     rows, next_page_revision = read_page(request.reader, batches, change_filter, by_author)
     if next_page_revision:
         search.unread = next_page_revision
+    rows = with_reasons(request.cluster, rows)
     authors = {row.change.author for row in rows}
     return {
         **search.context(has_found=bool(rows)),
         "rows": rows,
         "by_author": by_author,
         "authors": sorted(authors - {""}),
-        "has_unknown_authors": "" in authors,
+        "unknown_authors": unknown_authors(rows),
     }
 
 
@@ -172,6 +174,9 @@ class Search:
             "newest_url": pairs_url(request.path, address) if self._position else "",
             "command": etcdctl_for(request.cluster).watch(self._keys, min(self.unread + 1, newest)),
         }
+        if context["is_compacted"] and not has_more:
+            filters = query_pairs(request, "at", "older", "show")
+            context["backup_url"] = backup_url(request, compacted, filters)
         continues_automatically = not has_found and not request.reader.replay_delays_writes()
         if has_more and self.unread >= self._recent_start and not continues_automatically:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])

@@ -13,6 +13,8 @@ from console.domain.history.versions import Version, versions, window
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
+from console.monitoring.unknown_authors import by_reason, explained
+from console.pages.history.backup_link import backup_url
 from console.pages.history.older import older_search, replay_from, wants_older_history
 from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
@@ -60,6 +62,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     recent_start = request.reader.recent_start(newest, compacted)
     start = max(start, replay_from(request, recent_start, newest, until))
     page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)
+    changes, reasons = explained(request.cluster, changes_of(request.cluster, page.events))
     context: dict[str, Any] = {
         "found": current,
         "newest": newest,
@@ -67,7 +70,9 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
         "rows": versions(page, current, compacted),
         "filter_url": filter_url(page_url(request.cluster, "history"), [("key", show(name))]),
         "next_revision": page.next_revision,
-        "changes": changes_of(request.cluster, page.events),
+        "changes": changes,
+        "unknown_authors": by_reason(reasons),
+        "backup_url": backup_url(request, compacted, [("key", show(name))]),
         "window": window(compacted, newest, ()),
         "command": etcdctl_for(request.cluster).watch(one_key(name), newest + 1),
     }

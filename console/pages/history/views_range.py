@@ -23,6 +23,7 @@ from console.domain.roles import Role
 from console.domain.values.diff import Diff
 from console.monitoring.authors import AuthorFilter, changes_of
 from console.monitoring.sampler import sampler
+from console.pages.history.backup_link import backup_url
 from console.pages.history.forms import HistoryForm
 from console.pages.history.older import older_search, wants_older_history
 from console.pages.history.timeline import (
@@ -33,7 +34,7 @@ from console.pages.history.timeline import (
     timeline,
 )
 from console.web.access import ConsoleRequest, allow
-from console.web.change_rows import rows_of
+from console.web.change_rows import rows_of, unknown_authors, with_reasons
 from console.web.errors import attempt, cluster_error, plain
 from console.web.layout import page_context
 
@@ -194,9 +195,12 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         if replayed and replayed.left_out:
             # `replayed` has only some of the events, but the summary row must count them all.
             entries = list(entries_of(request.reader.events_at(EVERYTHING, revision)))
+    rows = with_reasons(request.cluster, rows_of(request.cluster, entries))
     context = {
         **page,
-        "row": next(iter(rows_of(request.cluster, entries)), None),
+        "row": next(iter(rows), None),
+        "unknown_authors": unknown_authors(rows),
+        "backup_url": backup_url(request, revision, []) if revision <= compacted else "",
         "window": window(compacted, newest, (revision,)),
         "changes": _with_diffs(replayed.events) if replayed else [],
         "history": replayed,

@@ -22,5 +22,5 @@ def why_unknown(request: str, unanswered: Collection[str], etcd_members: Collect
     if request == "LeaseRevoke":
         return f"a lease expired or was revoked; {cause}" if cause else "a lease expired"
     if request and not cause:
-        return "the member that received the write had no record of it"
+        return "no member had its address, as after a crash or with a Unix socket"
     return cause or NO_RECORD

@@ -5,6 +5,7 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit, expect_state, expect_success
+from tests.support.members.servers import wait_until
 
 
 def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, served_store) -> None:
@@ -34,3 +35,32 @@ def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, serve
     tab.open("/c/local/members/recovery?restore")
     expect(page.locator("#download-1")).to_contain_text("kvctl backup download")
     tab.assert_accessible_in_all_layouts()
+
+
+def test_history_continues_in_the_backup_and_restores_from_it(
+    tab: Visit, served, served_store
+) -> None:
+    page = tab.page
+    tab.open("/c/local/maintenance/snapshots")
+    page.get_by_label("Back up continuously").check()
+    page.get_by_role("button", name="Save settings").click()
+    expect_state(page, "continuous-on")
+    served_store.put(b"/older/db", b'{"host": "db1", "pool": 5}')
+    served_store.put(b"/older/db", b'{"host": "db2", "pool": 5}')
+    served_store.delete(b"/older/db")
+
+    def is_stored() -> bool:
+        tab.open("/c/local/history/backup?prefix=/older/")
+        return page.locator(".timeline > li").count() == 3
+
+    wait_until(is_stored, 60, "the backup has the changes")
+    served_store.client.compact(served_store.revision())
+    tab.open("/c/local/history?prefix=/older/")
+    page.get_by_role("link", name="View older changes in the backup").click()
+    expect(page.locator(".timeline ins")).to_contain_text("db2")
+    tab.assert_accessible_in_all_layouts()
+    page.locator(".change-title a").first.click()
+    expect(page.locator(".diff")).to_contain_text("db2")
+    tab.assert_accessible_in_all_layouts()
+    page.get_by_role("link", name="Restore it…").click()
+    expect(page.locator("#apply")).to_have_text("Create 1 key")

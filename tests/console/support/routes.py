@@ -121,5 +121,6 @@ OBJECTS: dict[str, list[str]] = {
 }
 REFUSED = {
     "disarm": 400,  # the alarm is not raised
+    **dict.fromkeys(("backup_history", "backup_revision", "backup_restore"), 404),  # no backup
 }
 """Routes whose sample address is answered with an error page, and its status."""

@@ -87,6 +87,14 @@ def test_filter_says_that_it_has_only_the_consoles_records(as_editor, store, pre
     assert revisions(response.text) == ([] if "deleted" in page else [created])
 
 
+@pytest.mark.only_on_etcd
+def test_history_says_that_etcd_records_no_authors(as_viewer, store, prefix) -> None:
+    store.put(prefix, b"v")
+    page = filtered(as_viewer, "history?", prefix, "")
+    assert "(no author)" in text_of(page, ".change-title")
+    assert "etcd records neither" in text_of(page, "[data-state=unknown-authors]")
+
+
 @pytest.mark.integration
 def test_filter_asks_all_members_and_names_the_one_that_is_down(db, tmp_path) -> None:
     browser = browser_of(make_account("root"))
@@ -99,9 +107,12 @@ def test_filter_asks_all_members_and_names_the_one_that_is_down(db, tmp_path) ->
         clear_sampler_cache()
         page = filtered(browser, "history?", b"/k", ADDRESS)
         assert revisions(page.text) == written and "unanswered-authors" not in states(page)
+        assert len(select(filtered(browser, "history?", b"/k", ""), "[data-fact=author]")) == 3
         members[2].kill()
         page = filtered(browser, "history?", b"/k", ADDRESS)
         assert members[2].name in text_of(page, "[data-incomplete]")
+        reason = text_of(filtered(browser, "history?", b"/k", ""), "[data-state=unknown-authors]")
+        assert reason.endswith(f"revision {written[0]}: {members[2].name} didn't answer.")
 
 
 def test_export_of_watch_has_only_the_authors_events(as_editor, store, prefix) -> None:

@@ -381,6 +381,8 @@ def test_without_authentication_only_admins_see_backups_and_foreign_jobs(
     for person in (bea, operator):
         assert [person.get(page).status_code for page in pages] == [403, 404]
         assert 'value="continuous"' not in person.get(url("copy_keys")).text
+        for page in ("backup_history", "backup_revision", "backup_restore"):
+            assert person.get(url(page)).status_code == 403
     Account.objects.update(is_admin=True)
     assert [bea.get(page).status_code for page in pages] == [200, 200]
 
