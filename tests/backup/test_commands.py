@@ -324,7 +324,7 @@ def test_doctor_finds_members_restored_from_different_files(
             )
         cluster.start()
         result = call("--endpoints", members[0].client_url, "doctor")
-    assert ("data differs" in result.out) == ("old" in files)
+    assert ("hold different data" in result.out) == ("old" in files)
 
 
 def test_runner_has_a_name_in_the_list_of_clients(client: Client, tmp_path: Path) -> None:
