@@ -30,7 +30,10 @@ TOKEN_STARTS = (
     b"|rk_live_|hvs.|AKIA|Bearer "
 ).split(b"|")
 _TOKEN_START = re.compile(b"|".join(map(re.escape, TOKEN_STARTS)))
-_TOKEN = re.compile(rb"(?P<secret>(?:%b)[\w.+/=-]{16,}+)" % _TOKEN_START.pattern)
+_TOKEN = re.compile(
+    rb"(?P<secret>(?:%b)(?!(?<=AKIA)\w{0,15}[a-z+/\r\n=])[\w.+/=-]{16,}+)" % _TOKEN_START.pattern
+)
+"""The ID of an AWS key has only capitals and digits, unlike base64 that has AKIA by chance."""
 _PRIVATE_KEY = re.compile(
     rb"-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----\s{0,80}+"
     rb"""(?P<secret>(?:[^"'\s-]++|(?!\s{0,80}+-----)[\s-])+)"""
@@ -49,7 +52,7 @@ have the same form and are excluded."""
 _NAME = re.compile(
     rb"""(?P<name>%b (?:[.\[][\w.-]{1,100}+(?:(?<=\d)\])?)?) (?P<quote>\\?["'])?
         (?:(?:[,\s]{1,80}+ | </\w{1,9}>\s{0,80}+<) \\?["']?value\\?["']?)?  # name: TOKEN, value: x
-        (?P<separator> [ \t]{0,80}+ (?: := | => | :(?!:) | =(?!=\ ) ) [ \t]{0,80}+
+        (?P<separator> [ \t]{0,80}+ (?: := | => | :(?!:) | =(?!=(?![^\s"'<])) ) [ \t]{0,80}+
                      | (?>(?:\ [\w:-]{1,40}+="[^"<>]{0,200}+"){0,9})> | \] | [ \t]{1,80}+ )"""
     % WORD,
     re.IGNORECASE | re.VERBOSE,

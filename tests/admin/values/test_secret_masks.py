@@ -60,6 +60,7 @@ def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int
         "$db = ['password' => '«hunter2»', 'port' => 1];",
         'port = 1\npassword = "«never closed\nport = 2»\n',
         "port = 1\ntokens = «[a,\nport = 2»\n",
+        "id «AKIA0000EXAMPLE00000» in eu\n",
         "A=1\nCONFIG=base64:«cGFzc3dvcmQ9aHVudGVyMg==»\nB=2\n",
     ],
 )
@@ -79,6 +80,7 @@ def test_only_the_secret_is_masked(marked: str) -> None:
         'Secret "db" not found\nThe token has expired\nPassword reset\n',
         "usage: login <password> [options]\n",
         '{"usage": {"total_tokens": 1234}, "auth": "http://auth:8080", "author": "a1b2c3d4"}',
+        "-----BEGIN CERTIFICATE-----\njJGj5gOkDvAKIADuK85fZBXascnRxqW5tMpwd==\n-----END",
         "rules:\n- resources: [secrets]\n  verbs: [get]\n",
     ],
 )
