@@ -50,11 +50,13 @@ def install_programs(tier: Tier) -> None:
         tools.go_program()
         tools.kubernetes_programs()
         tools.coredns_programs()
+        tools.traefik_programs()
         tools.compose_programs()
         tools.dex_program()
         tools.debian_files()
         tools.debian_13_files()
         tools.newest_patroni()
+        tools.standalone_patroni()
         tools.newest_python()
     installed_programs()
 

@@ -1,8 +1,8 @@
 """Finds the programs that tests run, and installs those that need no root.
 
 System programs come from the Debian packages in `tests/system-packages.txt`. All others are
-downloaded from conda-forge or built from Go modules into the user's cache directory. A test never
-installs one: `python -m tests.support TIER` does, before the tier's tests run.
+downloaded from conda-forge or PyPI, or built from Go modules, into the user's cache directory. A
+test never installs one: `python -m tests.support TIER` does, before the tier's tests run.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ H2SPEC_VERSION = "2.2.1"
 KUBERNETES_VERSION = "1.34"
 NEWEST_PYTHON = "3.15"
 PATRONI_VERSION = "4.1.6"
+TRAEFIK_VERSION = "3.7"
 GO_SETTINGS = {
     "CGO_ENABLED": "0",  # as etcd's own releases are built
     "GOROOT": "",
@@ -82,6 +83,11 @@ def compose_programs() -> Path:
 def coredns_programs() -> Path:
     """The directory with `coredns`."""
     return from_conda("coredns", "coredns")
+
+
+def traefik_programs() -> Path:
+    """The directory with `traefik`."""
+    return from_conda(f"traefik-{TRAEFIK_VERSION}", f"traefik={TRAEFIK_VERSION}")
 
 
 def seaweedfs_programs() -> Path:
@@ -159,13 +165,23 @@ def debian_13_files() -> Path:
 
 def newest_patroni() -> Path:
     """The directory with Patroni's Python package. It runs with the dependencies of Debian's."""
+    return from_pypi(f"patroni-{PATRONI_VERSION}", "--no-deps", f"patroni=={PATRONI_VERSION}")
+
+
+def standalone_patroni() -> Path:
+    """The directory with Patroni's Python package and its dependencies, for this interpreter."""
+    name = f"patroni-{PATRONI_VERSION}-{sys.implementation.cache_tag}"
+    return from_pypi(name, f"patroni[etcd3,psycopg3]=={PATRONI_VERSION}")
+
+
+def from_pypi(name: str, *arguments: str) -> Path:
+    """Run `pip install` with `arguments` if necessary, and return the packages' directory."""
 
     def install(target: Path) -> None:
-        options = ["--no-deps", f"--target={target}", f"patroni=={PATRONI_VERSION}"]
-        command = [sys.executable, "-m", "pip", "install", *options]
+        command = [sys.executable, "-m", "pip", "install", f"--target={target}", *arguments]
         subprocess.run(command, check=True, capture_output=True, text=True)
 
-    return _installed(f"patroni-{PATRONI_VERSION}", Tier.SYSTEM, install)
+    return _installed(name, Tier.SYSTEM, install)
 
 
 def from_conda(name: str, *packages: str, tier: Tier = Tier.SYSTEM) -> Path:
