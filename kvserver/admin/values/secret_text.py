@@ -163,9 +163,11 @@ def _values_after(text: bytes, match: re.Match[bytes]) -> Iterator[Span]:
             yield from _section_values(text, start)
     elif separator == b">" or separator.endswith(b'">'):
         yield from _element_content(text, match, word, before)
-    elif separator.strip() or (is_collection and text.startswith(b"{", start)):
+    elif separator.strip():
         yield from _value(text, start, word, is_parameter=separator == b"=")
-    else:
+    elif is_collection and text.startswith(b"{", start) and b" " not in before.lstrip():
+        yield from _value(text, start, word)  # `secrets {`, but not `location /secrets {`
+    elif not before.endswith(b"/"):
         yield from _directive_value(text, match, word, before)
 
 

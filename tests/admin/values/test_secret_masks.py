@@ -61,6 +61,7 @@ def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int
         'port = 1\npassword = "«never closed\nport = 2»\n',
         "port = 1\ntokens = «[a,\nport = 2»\n",
         "id «AKIA0000EXAMPLE00000» in eu\n",
+        'port = 1\nsecrets «{\n  db = "}"\n}»\nlog = true\n',
         "A=1\nCONFIG=base64:«cGFzc3dvcmQ9aHVudGVyMg==»\nB=2\n",
     ],
 )
@@ -81,6 +82,7 @@ def test_only_the_secret_is_masked(marked: str) -> None:
         "usage: login <password> [options]\n",
         '{"usage": {"total_tokens": 1234}, "auth": "http://auth:8080", "author": "a1b2c3d4"}',
         "-----BEGIN CERTIFICATE-----\njJGj5gOkDvAKIADuK85fZBXascnRxqW5tMpwd==\n-----END",
+        "location /tokens {\n  rewrite ^/token /login;\n  root /srv;\n}\n",
         "rules:\n- resources: [secrets]\n  verbs: [get]\n",
     ],
 )
