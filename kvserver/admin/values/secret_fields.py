@@ -31,6 +31,7 @@ _JSON = json.JSONDecoder(parse_int=str, strict=False)
 _JSON_TOKEN = re.compile(r'"(?>(?:[^"\\]++|\\.)*)"|[][{}]|[^][{}\s,:"\ufeff]+')
 _JSON_START = re.compile(r"[^\s\ufeff]")
 _ANCHOR = re.compile(r"&[\w-]+\s+")
+_COMMENT_WITHOUT_SPACE = re.compile(r"[ \t]+(?P<comment>#[^\s#].*)")
 _RELATED_NAMES = ("name", "key", "value", "kind", "data", "stringdata")
 """The fields whose secrecy depends on each other."""
 _DATA = b"data of secrets"
@@ -157,7 +158,9 @@ def _yaml_scalar(event: yaml.NodeEvent, text: str) -> Scalar:
     start = event.start_mark.index
     end = event.end_mark.index
     if not isinstance(event, yaml.ScalarEvent) or not (event.value or event.style):
-        # A password that begins with *, & or ! is parsed as an alias, an anchor or a tag.
+        # A password that begins with *, &, ! or # is parsed as an alias, anchor, tag or comment.
+        if start == end and (match := _COMMENT_WITHOUT_SPACE.match(text, start)):
+            start, end = match.span("comment")
         return Scalar(text[start:end], "", start, end)
     if event.anchor and (anchor := _ANCHOR.match(text, start)):
         start = anchor.end()
@@ -203,6 +206,8 @@ class _Fields:
                 yield name, word and COLLECTION
                 yield item, inherited
                 continue
+            if isinstance(item, Scalar) and item.start == item.end == name.end:
+                yield name, word  # `{a}` has no colon, and is a set or a password in braces
             if not name.style:
                 self.plain_names.add(name.value)
             is_inherited = inherited and (name.value != "name" or word == _DATA)

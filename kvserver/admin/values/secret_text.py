@@ -51,7 +51,8 @@ have the same form and are excluded."""
 
 _NAME = re.compile(
     rb"""(?P<name>%b (?:[.\[][\w.-]{1,100}+(?:(?<=\d)\])?)?) (?P<quote>\\?["'])?
-        (?:(?:[,\s]{1,80}+ | </\w{1,9}>\s{0,80}+<) \\?["']?value\\?["']?)?  # name: TOKEN, value: x
+        (?:(?:(?:\s{1,80}+(?:\#|type:)[^\n:=]{0,200}+){0,5} [,\s]{1,80}+   # name: TOKEN, value: x
+              | </\w{1,9}>\s{0,80}+<) \\?["']?value\\?["']?)?
         (?P<separator> [ \t]{0,80}+ (?: := | => | :(?!:) | =(?!=(?![^\s"'<])) ) [ \t]{0,80}+
                      | (?>(?:\ [\w:-]{1,40}+="[^"<>]{0,200}+"){0,9})> | \] | [ \t]{1,80}+ )"""
     % WORD,
@@ -72,7 +73,7 @@ _ALIAS = re.compile(rb"\*(?P<name>[\w-]++)")
 
 _SHORT_VALUE = re.compile(
     rb"""(?P<quote>\\?["'])?(?P<value>[^\r\n]{1,200}?)
-        (?(quote)(?P=quote)|(?=[,;}<\r\n]|\ +\#|[\ &]\w{1,40}=|\Z))""",
+        (?(quote)(?P=quote)|(?=[,;}](?!\w)|[<\r\n]|\ +\#|[,;\ &]\w[\w\ ]{0,40}[=:]|\Z))""",
     re.VERBOSE,
 )
 _REFERENCE = re.compile(

@@ -62,6 +62,10 @@ def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int
         "port = 1\ntokens = «[a,\nport = 2»\n",
         "id «AKIA0000EXAMPLE00000» in eu\n",
         'port = 1\nsecrets «{\n  db = "}"\n}»\nlog = true\n',
+        "password: «#hunter2»\nport: #password=«a»\ntoken: # unset\n",
+        "password: {«hunter2»}\ntokens: !!set {«a»}\nsecrets:\n  db:\n",
+        "password = «no;hunter2»\nuse_token=no;Port=1\n",
+        "- name: DB_PASSWORD\n  # of the shop\n  value: «hunter2»\n{{- end }}\n",
         "A=1\nCONFIG=base64:«cGFzc3dvcmQ9aHVudGVyMg==»\nB=2\n",
     ],
 )
