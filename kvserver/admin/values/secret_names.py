@@ -56,10 +56,11 @@ _LOGIN = re.compile(
 """Matches a value of `auth`, unless it is a document, an address or a method such as `basic`."""
 
 
-def word_of(name: bytes) -> bytes:
-    """Return the word of a name or a path. It is empty if the name suggests no secret."""
+def word_of(name: bytes, start: int = 0) -> bytes:
+    """Return the word of a name or a path, at or after `start`. It is empty if the name suggests no
+    secret."""
     found = b""
-    for match in _WORD.finditer(name):
+    for match in _WORD.finditer(name, start):
         word = match[0].lower()
         if is_collection(word) and _MEMBER.match(name, match.end()):
             return COLLECTION

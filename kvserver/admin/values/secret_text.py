@@ -151,7 +151,7 @@ def _values_after(text: bytes, match: re.Match[bytes]) -> Iterator[Span]:
     start = match.end()
     separator = match["separator"]
     before = _line_before(text, match.start())
-    word = secret_names.word_of(text[max(0, match.start() - 20) : match.end("name")])
+    word = secret_names.word_of(before + match["name"], len(before))
     is_collection = secret_names.is_collection(word)
     is_address = separator == b":" and not match["quote"] and text[start : start + 1].strip()
     if not word or (is_address and (word == b"auth" or b"." in match["name"])):

@@ -66,6 +66,7 @@ def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int
         "password: {«hunter2»}\ntokens: !!set {«a»}\nsecrets:\n  db:\n",
         "password = «no;hunter2»\nuse_token=no;Port=1\n",
         "- name: DB_PASSWORD\n  # of the shop\n  value: «hunter2»\n{{- end }}\n",
+        "tokens: «a»\nauth: basic\n{{- end }}\n",
         "A=1\nCONFIG=base64:«cGFzc3dvcmQ9aHVudGVyMg==»\nB=2\n",
     ],
 )
