@@ -50,6 +50,7 @@ from kvserver.storage.filesystem import (
     file_bytes,
     write_file,
 )
+from kvserver.storage.last_use_file import LAST_USE_NAME
 from kvserver.storage.member_record import (
     WHOLE_DIRECTORY,
     MemberRecord,
@@ -128,6 +129,9 @@ class SelfRepair:
         self._check_disks(0, 0, "this member needs the data of the other members")
         repairs = (*record.repairs, Repair(self.clock.wall(), WHOLE_DIRECTORY))[-REPAIRS_MAX:]
         record = with_members(record, refill.members)._replace(repairs=repairs, lost_index=0)
+        # The file lacks the requests that the member has served from another directory.
+        if fs.exists(last_use := os.path.join(directory, LAST_USE_NAME)):
+            fs.unlink(last_use)
         # After a crash, the old generation keeps the old files out of the cluster.
         old_generation = read_directories(fs, directory).generation
         write_directories(fs, directory, refill.record._replace(generation=old_generation))

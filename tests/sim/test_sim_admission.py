@@ -12,6 +12,7 @@ from kvserver.app.repair import SelfRepair
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import HardState
 from kvserver.rafthttp.newcomer import Refill
+from kvserver.storage.last_use_file import UseRecord, read_use_record, write_use_record
 from tests.sim import admission_schedules as schedules
 from tests.sim.schedules import add_member
 from tests.support.sim.cluster import Cluster
@@ -59,6 +60,18 @@ def test_one_of_two_voters_waits_while_the_other_has_an_unfinished_promotion() -
         founder.start()
         scripted.run(10.0)
         assert not founder.refills and "no quorum without it" in founder.process.newcomer.reason
+
+
+def test_disk_that_comes_back_claims_no_knowledge_of_the_users_last_use() -> None:
+    with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
+        machine = scripted.machines[0]
+        directory = f"{machine.disk.root}/data/member"
+        write_use_record(machine.disk.fs, directory, UseRecord(since=1))
+        schedules.lose_disk(scripted, machine)
+        machine.swap_disk(is_back=True)
+        machine.start()
+        scripted.until(lambda: not machine.is_damaged)
+        assert read_use_record(machine.disk.fs, directory).since == 0
 
 
 @pytest.mark.parametrize("step", sampled(list(range(2, 80, 3))))

@@ -74,7 +74,8 @@ def run_reporting(seed: int) -> Counter[str]:
         print(f"seed {seed} failed; its files are in {directory}\n{text}", flush=True)
         return Counter(["failed histories"])
     shutil.rmtree(directory)
-    print(f"seed {seed} passed", flush=True)
+    incidents = [name.split()[-1] for name in counts if name.startswith("incidents")]
+    print(f"seed {seed} passed: {', '.join(incidents)}", flush=True)
     return counts + Counter(["passed histories"])
 
 
@@ -125,6 +126,7 @@ class Operator:
                 self.stop(machine)
                 self.write()
             incident(machine)
+            self._site.counts[f"incidents: {incident.__name__}"] += 1
             self.write()
             if rng.random() < (0.8 if FORCE in machine.process.flags else 0.3):
                 self.grow(machine)
