@@ -9,16 +9,20 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from itertools import groupby
 
 from console.cluster_api import continuous_backup, conversion
+from console.cluster_api.events import BYTES_MAX
 from console.domain.history.timeline import TimelineEntry
 from console.domain.records import Event, Key
 from console.models import Cluster
 from kvserver.backup import CREATE, DELETE, ChangeLog, Entry, NotRestorable, Period, Position
 
-VALUES_SECONDS = 0.15
-"""How long a list searches for previous versions. It then links to the changes that are left."""
+VALUES_SECONDS = 0.08
+"""The CPU time of each step in which a list reads values. It links to the changes that are left."""
+WAIT_FACTOR = 10
+"""A step may take this many times its CPU time."""
 LISTED_SNAPSHOT_BYTES_MAX = 8 * 1024 * 1024
 """A list doesn't download a larger snapshot for a previous version."""
 
@@ -99,43 +103,45 @@ def revisions_of(entries: Iterable[Entry]) -> list[StoredRevision]:
     return [StoredRevision(list(group)[::-1]) for _, group in groups]
 
 
-def read_versions(log: ChangeLog, entries: Sequence[Entry], bytes_max: float) -> Versions:
-    """Read what `entries` wrote and replaced, until the written values exceed `bytes_max`."""
-    written = _written(log, entries, bytes_max)
-    return Versions(written, read_replaced(log, _comparable(entries, written)))
+def timer(cpu_seconds: float) -> Callable[[], bool]:
+    """Return a function that says whether this thread has used `cpu_seconds` since this call, or
+    has waited long for an object store."""
+    cpu_deadline = time.thread_time() + cpu_seconds
+    deadline = time.monotonic() + WAIT_FACTOR * cpu_seconds
+    return lambda: time.thread_time() > cpu_deadline or time.monotonic() > deadline
 
 
-def read_versions_quickly(log: ChangeLog, entries: Sequence[Entry], bytes_max: float) -> Versions:
-    """Like `read_versions`, but leave out the previous versions that take long to find."""
-    written = _written(log, entries, bytes_max)
-    deadline = time.monotonic() + VALUES_SECONDS
-    replaced = read_replaced(
-        log,
+def read_versions(log: ChangeLog, entries: Sequence[Entry], *, is_list: bool) -> Versions:
+    """Read what `entries` wrote and replaced, as far as it fits in memory. A list also leaves out
+    the versions that take long to find."""
+    time_limit = partial(timer, VALUES_SECONDS if is_list else math.inf)
+    written = _written(log, entries, time_limit())
+    replaced = log.previous(
         _comparable(entries, written),
-        lambda: time.monotonic() > deadline,
-        LISTED_SNAPSHOT_BYTES_MAX,
+        time_limit=time_limit,
+        snapshot_bytes_max=LISTED_SNAPSHOT_BYTES_MAX if is_list else math.inf,
     )
-    return Versions(written, replaced)
+    return Versions(
+        written, {position: conversion.key(kv, has_value=True) for position, kv in replaced.items()}
+    )
 
 
-def read_replaced(
-    log: ChangeLog,
-    entries: Iterable[Entry],
-    gives_up: Callable[[], bool] = lambda: False,
-    snapshot_bytes_max: float = math.inf,
+def replaced_keys(log: ChangeLog, entries: Iterable[Entry]) -> list[Key]:
+    """Return the versions that the changes of one revision replaced, sorted by key."""
+    return [conversion.key(kv, has_value=True) for _, kv in sorted(log.previous(entries).items())]
+
+
+def _written(
+    log: ChangeLog, entries: Sequence[Entry], gives_up: Callable[[], bool]
 ) -> dict[Position, Key]:
-    found = log.previous(entries, gives_up=gives_up, snapshot_bytes_max=snapshot_bytes_max)
-    return {position: conversion.key(kv, has_value=True) for position, kv in found.items()}
-
-
-def _written(log: ChangeLog, entries: Sequence[Entry], bytes_max: float) -> dict[Position, Key]:
     written = {}
+    size_bytes = 0
     for part in log.values(entries):
         for position, kv in part.items():
             written[position] = conversion.key(kv, has_value=True)
-            bytes_max -= len(kv.value)
-            if bytes_max < 0:
-                return written
+            size_bytes += len(kv.value)
+        if size_bytes > BYTES_MAX or gives_up():
+            break
     return written
 
 

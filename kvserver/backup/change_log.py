@@ -28,6 +28,12 @@ FIRST_WRITE_REVISION = 2
 Position = tuple[bytes, int]
 """A key, and a revision that changed it."""
 Part = IndexFile | Unindexed
+TimeLimit = Callable[[], Callable[[], bool]]
+"""Starts a timer, and returns a function that says whether it has run out."""
+
+
+def no_time_limit() -> Callable[[], bool]:
+    return lambda: False
 
 
 class Span(NamedTuple):
@@ -173,11 +179,12 @@ class ChangeLog:
         self,
         entries: Iterable[Entry],
         *,
-        gives_up: Callable[[], bool] = lambda: False,
+        time_limit: TimeLimit = no_time_limit,
         snapshot_bytes_max: float = math.inf,
     ) -> dict[Position, kv_pb2.KeyValue]:
         """Return the version that each of `entries` replaced or deleted. It is left out if the
-        backup lacks it, if it is only in a larger snapshot, or once `gives_up` returns true."""
+        backup lacks it, if it is only in a larger snapshot, or if there is no time left.
+        `time_limit` applies to the search, and again to reading the values."""
         waiting: dict[bytes, set[int]] = defaultdict(set)
         for entry in entries:
             if entry.kind != CREATE:
@@ -196,6 +203,7 @@ class ChangeLog:
         last = max(map(max, waiting.values())) - 1
         older: dict[Position, Entry] = {}
         found: dict[Position, kv_pb2.KeyValue] = {}
+        gives_up = time_limit()
         for span in self.spans(keys, last=last, wanted=waiting.__contains__):
             for entry in span.entries:
                 older |= dict.fromkeys(take_after(entry.key, entry.revision), entry)
@@ -206,6 +214,7 @@ class ChangeLog:
             if not waiting or gives_up():
                 break
         values: dict[Position, kv_pb2.KeyValue] = {}
+        gives_up = time_limit()
         for part in self.values(older.values()):
             values |= part
             if gives_up():

@@ -23,6 +23,7 @@ from tests.support.members.servers import (
     program,
     wait_until,
 )
+from tests.support.programs.s3 import WRITER, running_s3, variables
 from tests.tools.cli.calling import Result, call
 
 KEYS = [b"/a/1", b"/a/10", b'/a/"\n', b"/a/\xff", b"/b/\xc3\xa4", b"/b/password", b"c"]
@@ -213,6 +214,18 @@ def test_address_is_added_when_the_member_that_received_the_write_returns(
                     follower.process.start()
                 wait_until(lambda: logged(url)[1]["address"], SECONDS_MAX, "the address is added")
     assert "No client" not in done("log", f"--backup={url}").err
+
+
+@pytest.mark.integration
+def test_authors_are_stored_in_a_bucket(client: Client, tmp_path: Path, monkeypatch) -> None:
+    for name, value in variables(WRITER).items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "s3").mkdir()
+    with running_s3(tmp_path / "s3") as s3:
+        with backing_up(client, open_target(s3.url("one")), index_seconds=0.3):
+            write_randomly(client, random.Random(0), 30)
+        for query in (["log", "--limit=0"], ["history", "/", "--prefix"]):
+            assert done(*query, f"--backup={s3.url('one')}").out == done(*query).out != ""
 
 
 @pytest.mark.integration

@@ -7,7 +7,6 @@ of the person's etcd user (web/visibility.py)."""
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -21,7 +20,6 @@ from console.audit_log import note
 from console.cluster_api import backup_changes, continuous_backup
 from console.cluster_api.authors import RecordedAuthor
 from console.cluster_api.backup_changes import StoredRevision, Timeline, Versions
-from console.cluster_api.events import BYTES_MAX
 from console.cluster_api.read_slots import read_slot
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
@@ -38,7 +36,7 @@ from console.pages.history.older import OlderSearch, query_pairs
 from console.pages.history.timeline import filter_context
 from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
-from console.web.change_rows import KEYS_SHOWN, PAGE_ROWS_MAX, Row, unknown_authors
+from console.web.change_rows import PAGE_ROWS_MAX, Row, unknown_authors
 from console.web.errors import attempt, plain, sentence
 from console.web.key_urls import number_of, page_url, pairs_url
 from console.web.layout import page_context
@@ -47,8 +45,8 @@ from kvserver.admin.values.key_files import encode_entry
 from kvserver.backup import CREATE, DELETE, FIRST_WRITE_REVISION, Entry, NotRestorable, Times
 from kvserver.errors import BackupError
 
-SEARCH_SECONDS = 0.3
-"""After this time, a request stops searching and links to the rest."""
+SEARCH_SECONDS = 0.2
+"""After this CPU time, a request stops searching and links to the rest."""
 TITLE = "From the backup"
 
 View = Callable[[ConsoleRequest], HttpResponse]
@@ -83,8 +81,8 @@ def backup_history(request: ConsoleRequest) -> HttpResponse:
         return render(request, "history/backup.html", page, status=400)
     timeline = backup_changes.open_timeline(request.cluster, request.GET.get("timeline", ""))
     found = _search(timeline, form)
-    shown = [entry for revision in found.revisions for entry in revision.entries[:KEYS_SHOWN]]
-    versions = backup_changes.read_versions_quickly(timeline.log, shown, BYTES_MAX)
+    shown = [entry for revision in found.revisions for entry in revision.entries[:SAMPLE_EVENTS]]
+    versions = backup_changes.read_versions(timeline.log, shown, is_list=True)
     rows = [_row(request, timeline, revision, versions) for revision in found.revisions]
     rows = [row for row in rows if not form.change_filter.changes_only_hidden_fields(row.entry)]
     context = {
@@ -129,16 +127,16 @@ def _search(timeline: Timeline, form: HistoryForm) -> Found:
         wanted=change_filter.shows,
     )
     found = Found()
-    deadline = math.inf  # listing the index doesn't count, so that every request advances
+    is_late = None  # listing the index doesn't count, so that every request advances
     for span in spans:
         if span.is_missing and span.revisions.start == FIRST_WRITE_REVISION:
             found.begins_after = span.revisions[-1]
-        elif time.monotonic() > deadline:
+        elif is_late and is_late():
             found.unread = span.revisions[-1]
             break
         elif span.is_missing:
             found.missing.append(span.revisions)
-        deadline = min(deadline, time.monotonic() + SEARCH_SECONDS)
+        is_late = is_late or backup_changes.timer(SEARCH_SECONDS)
         for revision in backup_changes.revisions_of(span.entries):
             if change_filter.author and not _change(revision).is_by(change_filter.author):
                 continue
@@ -229,7 +227,7 @@ def backup_revision(request: ConsoleRequest) -> HttpResponse:
     with attempt("Reading a revision from the backup", **page_context("history")):
         timeline, revision = _requested_revision(request)
         entries = revision.entries[start : start + SAMPLE_EVENTS]
-        versions = backup_changes.read_versions(timeline.log, entries, BYTES_MAX)
+        versions = backup_changes.read_versions(timeline.log, entries, is_list=False)
         changes = [_compared(request, entry, versions, len(entries)) for entry in entries]
     row = _row(request, timeline, revision, versions)
     context = page_context("history", f"Revision {revision.number} in the backup") | {
@@ -266,9 +264,7 @@ def backup_restore(request: ConsoleRequest) -> HttpResponse:
     with attempt("Comparing keys with the backup", **page_context("history")):
         timeline, revision = _requested_revision(request)
         entries = [entry for entry in revision.entries if entry.kind != CREATE]
-        keys = sorted(
-            backup_changes.read_replaced(timeline.log, entries).values(), key=lambda key: key.key
-        )
+        keys = backup_changes.replaced_keys(timeline.log, entries)
         if not keys:
             text = f"the backup has no values of these keys from before revision {revision.number}"
             raise NotRestorable("; ".join([text, *timeline.log.problems]))
