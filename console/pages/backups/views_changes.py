@@ -45,7 +45,7 @@ from kvserver.admin.values.key_files import encode_entry
 from kvserver.backup import CREATE, DELETE, FIRST_WRITE_REVISION, Entry, NotRestorable, Times
 from kvserver.errors import BackupError
 
-SEARCH_SECONDS = 0.2
+SEARCH_SECONDS = 0.15
 """After this CPU time, a request stops searching and links to the rest."""
 TITLE = "From the backup"
 
