@@ -83,7 +83,7 @@ def visitor(member, kind: str, seed: int, user: str, db, monkeypatch) -> Iterato
         browser = browser_of(make_account("root"))
         monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
         lower_limits(monkeypatch, rng)
-        sees_authors = kind == KEYDECK and model.is_root
+        sees_authors = kind == KEYDECK
         yield Visitor(model, rng, keys, browser, direct[user], direct["root"], sees_authors)
 
 
