@@ -4,9 +4,11 @@ Each transaction (batch) writes nothing if one of its keys has changed since it 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import chain, takewhile
 from typing import Protocol, TypeVar
 
 from kvserver.client import CallFailed
@@ -88,7 +90,15 @@ class _Sized(Protocol):
     def size_bytes(self) -> int: ...
 
 
+class _Keyed(_Sized, Protocol):
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def kind(self) -> str: ...
+
+
 T = TypeVar("T", bound=_Sized)
+K = TypeVar("K", bound=_Keyed)
 
 
 def batched(changes: Iterable[T], ops_max: int = 0) -> Iterator[list[T]]:
@@ -108,16 +118,71 @@ def batched(changes: Iterable[T], ops_max: int = 0) -> Iterator[list[T]]:
         yield batch
 
 
+def batched_by_folder(changes: Sequence[K], bytes_max: int = 0) -> Iterator[list[K]]:
+    """Like `batched`, but keep the changes of a folder together, unless they exceed OPS_MAX or
+    `bytes_max` (default BYTES_MAX). Folders that only lose keys come last.
+
+    A folder is often one object. A route with only some of its keys may lack its password."""
+    bytes_max = bytes_max or BYTES_MAX
+    groups: list[Sequence[K]] = []
+    pending = [changes] if changes else []
+    while pending:
+        group = pending.pop()
+        if len(group) == 1 or (len(group) <= OPS_MAX and _size_bytes(group) <= bytes_max):
+            groups.append(group)
+        else:
+            pending += reversed(_subfolders(group))
+    batch: list[K] = []
+    size = 0
+    for group in sorted(groups, key=_only_deletes):
+        group_size = _size_bytes(group)
+        if batch and (len(batch) + len(group) > OPS_MAX or size + group_size > BYTES_MAX):
+            yield batch
+            batch = []
+            size = 0
+        batch += group
+        size += group_size
+    if batch:
+        yield batch
+
+
+def halves(batch: Sequence[K]) -> list[list[K]]:
+    """Cut a batch of several changes in two, between its shallowest folders."""
+    groups = sorted(_subfolders(batch), key=_only_deletes)
+    middle = len(groups) // 2
+    return [list(chain.from_iterable(half)) for half in (groups[:middle], groups[middle:])]
+
+
+def _subfolders(changes: Sequence[K]) -> list[list[K]]:
+    """Group changes by the subfolders of the deepest folder that has all of them. That folder's own
+    keys are one more group. If it has no subfolders, each change is a group."""
+    keys = [change.key for change in changes]
+    folders = zip(min(keys).split(b"/")[:-1], max(keys).split(b"/")[:-1], strict=False)
+    start = sum(len(name) + 1 for name, _ in takewhile(lambda pair: pair[0] == pair[1], folders))
+    groups: dict[bytes, list[K]] = defaultdict(list)
+    for change in changes:
+        groups[change.key[start : change.key.find(b"/", start) + 1]].append(change)
+    return list(groups.values()) if len(groups) > 1 else [[change] for change in changes]
+
+
+def _only_deletes(changes: Iterable[_Keyed]) -> bool:
+    return all(change.kind == "delete" for change in changes)
+
+
+def _size_bytes(changes: Iterable[_Sized]) -> int:
+    return sum(change.size_bytes for change in changes)
+
+
 def request_bytes(changes: Iterable[Change]) -> int:
     """Return an upper bound on the size of the transaction that writes `changes`."""
     return sum(change.size_bytes + OVERHEAD_BYTES for change in changes)
 
 
 def transactions(changes: Sequence[Change]) -> Iterable[Sequence[Change]]:
-    """Like `batched`, but keep all changes together if they fit into one request."""
+    """Like `batched_by_folder`, but keep changes together as long as they fit into one request."""
     if 0 < len(changes) <= OPS_MAX and request_bytes(changes) <= REQUEST_BYTES_MAX:
         return [changes]
-    return batched(changes)
+    return batched_by_folder(changes, REQUEST_BYTES_MAX - OPS_MAX * OVERHEAD_BYTES)
 
 
 def is_too_large(failure: CallFailed) -> bool:

@@ -32,7 +32,7 @@ from console.domain.disk_space import PlanSpace
 from console.domain.transfer.differences import BadPlan, Caution, Difference
 from console.jobs.transfer.plan_upgrade import FORMAT, upgrade
 from console.models import Job
-from kvserver.admin.batches import Change
+from kvserver.admin.batches import Change, batched_by_folder
 from kvserver.admin.values.secret_masks import labelled
 
 PREVIEW_SECONDS = 3600
@@ -136,8 +136,26 @@ class Row:
     is_written: bool
 
     @property
+    def key(self) -> bytes:
+        return self.difference.key
+
+    @property
+    def kind(self) -> str:
+        return self.difference.kind
+
+    @property
     def size_bytes(self) -> int:
         return sum(change.size_bytes for change in self.difference.changes)
+
+
+@dataclass(frozen=True, slots=True)
+class _Outline:
+    """A row without its value, so that all rows of a plan fit into memory."""
+
+    number: int
+    key: bytes
+    kind: str
+    size_bytes: int
 
 
 def directory() -> Path:
@@ -318,6 +336,19 @@ class Plan:
         """Yield the selected rows. Deletions come last, so that a job that stops early has deleted
         as few keys as possible."""
         return self._rows("is_selected ORDER BY kind = 'delete', number")
+
+    def selected_by_folder(self) -> Iterator[list[Row]]:
+        """Yield the selected rows of a plan without moves, in batches that keep folders whole."""
+        query = (
+            f"SELECT number, key, kind, ifnull(length(value), 0) FROM {ROWS} "
+            "JOIN row_values USING (number) WHERE is_selected ORDER BY kind = 'delete', number"
+        )
+        outlines = [
+            _Outline(number, key, kind, Change(key, 0, None).size_bytes + value_bytes)
+            for number, key, kind, value_bytes in self._database.execute(query)
+        ]
+        for batch in batched_by_folder(outlines):
+            yield [row for outline in batch for row in self._rows("number = ?", [outline.number])]
 
     def selected_keys(self) -> Iterator[bytes]:
         """Yield the keys that the selected rows write or delete, without reading their values."""

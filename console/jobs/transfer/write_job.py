@@ -11,7 +11,7 @@ A failed request ends the job."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any, ClassVar
@@ -32,6 +32,7 @@ from kvserver.admin import batches
 from kvserver.admin.values.key_files import KeyFileError
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.client.txn import Delete, Txn
+from kvserver.errors import TooManyOps
 
 PLAN_LANES = (Job.Lane.KEYS, Job.Lane.COMPARE)
 """The lanes of the jobs that have a plan."""
@@ -173,20 +174,26 @@ class WriteJob(_PlanJob):
         if first is not None:
             check_cluster(self.writer, plan, first.difference.key)
             self.revision = self.writer.newest_revision(one_key(first.difference.key))
-        rows = plan.selected()
-        deletes_whole_range = bool(plan.facts.listed_at)
-        if deletes_whole_range and self.step["total"] > batches.OPS_MAX:
-            parts = blocks(rows, RANGE_KEYS_MAX)
-            # Only the parts that can't be deleted as ranges remain for the batches.
-            rows = chain.from_iterable(part for part in parts if not self._delete_ranges(part))
         self.rows_max = batches.OPS_MAX
-        for batch in batches_of(plan, rows):
+        for batch in self._batches():
             # `is_split` is set if a single transaction was too large in an earlier attempt.
             is_atomic = len(batch) == self.step["total"] and not plan.facts.is_split
             self._write_batch(batch, is_atomic=is_atomic)
         if plan.facts.source is not None:
             source, target = parse(plan.facts.source), parse(plan.facts.folder)
             self.step["remaining"] = self._count_remaining(source, target)
+
+    def _batches(self) -> Iterator[list[Row]]:
+        plan = self.plan
+        deletes_whole_range = bool(plan.facts.listed_at)
+        if not deletes_whole_range and "move" not in plan.counts():
+            return plan.selected_by_folder()
+        rows = plan.selected()
+        if deletes_whole_range and self.step["total"] > batches.OPS_MAX:
+            parts = blocks(rows, RANGE_KEYS_MAX)
+            # Only the parts that can't be deleted as ranges remain for the batches.
+            rows = chain.from_iterable(part for part in parts if not self._delete_ranges(part))
+        return batches_of(plan, rows)
 
     def _count_remaining(self, source: bytes, target: bytes) -> int | None:
         """Count the keys under `source`. If they were moved to a folder inside `source`, that
@@ -207,13 +214,17 @@ class WriteJob(_PlanJob):
         row that is too large by itself.
 
         With `is_atomic`, write either all rows in one transaction or no row."""
-        while part := rows[: self.rows_max]:
+        parts = deque([rows])
+        while parts:
+            part = parts.popleft()
+            if len(part) > self.rows_max:
+                parts.extendleft(reversed(batches.halves(part)))
+                continue
             try:
                 changed = self._write(part)
-            except TooLarge:
+            except TooLarge as error:
                 if len(part) == 1:
                     self._skip_too_large(part[0])
-                    rows = rows[1:]
                     continue
                 if is_atomic:
                     text = (
@@ -221,15 +232,15 @@ class WriteJob(_PlanJob):
                         "Resume to write the keys in several smaller transactions."
                     )
                     raise self._stopped(Reason.TOO_LARGE, text) from None
-                self.rows_max = len(part) // 2
+                if error.message == TooManyOps.message:
+                    self.rows_max = len(part) - 1
+                parts.extendleft(reversed(batches.halves(part)))
                 continue
             self._skip([row for row in part if row.number in changed])
             if is_atomic:
                 return
-            if changed:  # nothing was written, so the other rows are sent again
-                rows = [row for row in rows if row.number not in changed]
-            else:
-                rows = rows[len(part) :]
+            if changed and (others := [row for row in part if row.number not in changed]):
+                parts.appendleft(others)  # nothing was written
 
     def _delete_ranges(self, rows: list[Row]) -> bool:
         """Try to delete the keys of `rows` as ranges, in one transaction. Return False if they must

@@ -9,7 +9,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from kvserver.admin.batches import Change, is_too_large, transactions, txn_of
+from kvserver.admin.batches import Change, halves, is_too_large, transactions, txn_of
 from kvserver.client import CallFailed
 from kvserver.client.errors import TRANSIENT_CODES
 from kvserver.tools.cli.arguments import EXIT_FAILED, CommandFailed
@@ -26,7 +26,7 @@ Advice = Callable[[Sequence[Change]], str]
 
 
 def write_if_unmodified(connection: Connection, changes: Sequence[Change], advice: Advice) -> None:
-    """Write `changes` in order, in one transaction if they fit. Raises `CommandFailed` if another
+    """Write `changes`, in one transaction if they fit. Raises `CommandFailed` if another
     client has modified one of the keys, a request fails for good, or a signal arrives."""
     sys.stdout.flush()
     with deferred_signals() as interruption:
@@ -48,26 +48,30 @@ class _Writer:
         self._connection = connection
         self._changes = changes
         self._interruption = interruption
+        self._batches = deque(transactions(changes))
+        """The transactions that remain, beginning with the current one."""
         self._written_count = 0
         self._unconfirmed_count = 0
         """The size of the current transaction, if it may have been applied."""
 
     def write_all(self) -> None:
-        batches = deque(transactions(self._changes))
-        while batches:
-            batch = batches.popleft()
+        while self._batches:
+            batch = self._batches[0]
             try:
                 self._write(batch)
             except CallFailed as failure:
                 if not is_too_large(failure) or self._unconfirmed_count:
                     raise
                 # A client can't read the members' limits, so it finds them by halving.
-                batches.extendleft(reversed(self._halves(batch, failure)))
+                first, second = self._halves(batch, failure)
+                self._batches[0] = second
+                self._batches.appendleft(first)
             else:
+                self._batches.popleft()
                 self._written_count += len(batch)
                 self._unconfirmed_count = 0
 
-    def _halves(self, batch: Sequence[Change], failure: CallFailed) -> list[Sequence[Change]]:
+    def _halves(self, batch: Sequence[Change], failure: CallFailed) -> list[list[Change]]:
         if len(batch) == 1:
             raise CommandFailed(
                 f"{failure_text(failure)}\nThe key {one_line(batch[0].key)} doesn't fit into a "
@@ -75,8 +79,7 @@ class _Writer:
             )
         if len(batch) == len(self._changes):
             print("The change exceeds the limits of one transaction, so it is written in parts.")
-        half = len(batch) // 2
-        return [batch[:half], batch[half:]]
+        return halves(batch)
 
     def _write(self, batch: Sequence[Change]) -> None:
         for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -100,7 +103,7 @@ class _Writer:
         return [kv.value if kv else None for kv in found] == [change.value for change in batch]
 
     def report(self, advice: Advice) -> str:
-        rest = self._changes[self._written_count :]
+        rest = [change for batch in self._batches for change in batch]
         text = f"{self._written_count} of {len(self._changes)} keys were written"
         if self._unconfirmed_count:
             text += f", and possibly {self._unconfirmed_count} more"

@@ -160,3 +160,15 @@ def test_members_with_lower_limits_get_smaller_transactions(kind, tmp_path: Path
         assert contents(client) == keys
         result = call(*words, "import", "-y", stdin=json.dumps({"/big": "v" * 200_000}).encode())
         assert "The key /big doesn't fit" in result.err and "0 of 1 keys" in result.err
+
+
+@pytest.mark.parametrize("ops_max", [7, OPS_MAX])
+def test_each_router_is_written_in_one_transaction(tmp_path: Path, ops_max: int) -> None:
+    router = {"rule": "a", "service": "b", "middlewares": ["auth", "c", "d"]}
+    data = json.dumps({f"/routers/r{number}": router for number in range(60)}).encode()
+    flags = [f"--max-txn-ops={ops_max}"]
+    with running_cluster(KEYDECK, tmp_path, flags=flags) as [one], one.client() as client:
+        assert call(f"--endpoints={one.client_url}", "import", "-y", stdin=data).code == 0
+        keys = list(client.iterate(b"/"))
+    assert len(keys) == 300
+    assert len({(kv.key.split(b"/")[2], kv.mod_revision) for kv in keys}) == 60

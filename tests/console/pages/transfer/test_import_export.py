@@ -194,6 +194,16 @@ def test_import_keeps_documents_whole_and_lists_consistent(as_editor, store: Sto
     assert values(prefix) == {b"www": b'{"a": 2}', b"l/0": b"b"}
 
 
+def test_large_import_writes_each_folder_in_one_transaction(
+    as_editor, store: Store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvserver.admin.batches.OPS_MAX", 4)
+    data = json.dumps({name: {"rule": 1, "service": 2, "auth": [3]} for name in "abc"}).encode()
+    apply(as_editor, import_with(as_editor, data, prefix=show(prefix)))
+    revisions = {(name[:1], store.get(prefix + name).mod_revision) for name in values(prefix)}
+    assert len(values(prefix)) == 9 and len(revisions) == 3
+
+
 def test_export_goes_to_another_folder_except_its_secret(as_editor, store: Store, prefix) -> None:
     staging = {b"stage/a": b"1", b"stage/secret": b"test"}
     before = staging | {b"prod/a": b"0", b"prod/old": b"0", b"prod/secret": b"real"}
