@@ -3,7 +3,8 @@
 Either mistake would leave a program with a mixture of old and new settings:
 
 - The key of a mapping or list holds a JSON document, which the program would go on reading.
-- A list has become shorter, and the keys of its last items would stay."""
+- Old items of a list would stay, because the list has become shorter, or its numbers have another
+  number of digits."""
 
 from __future__ import annotations
 
@@ -15,6 +16,7 @@ from typing import TypeVar
 
 from kvserver.admin.imports import ImportScope, key_text
 from kvserver.admin.values.key_files import KeyFileError, KeyValue
+from kvserver.admin.values.key_mappings import item_digits
 from kvserver.admin.values.value_check import is_json
 from kvserver.client.key_ranges import KeyRange
 
@@ -22,7 +24,11 @@ T = TypeVar("T")
 R = TypeVar("R")
 READS_PER_CALL = 64
 KEYS_SHOWN = 30
-ITEM_NUMBER = re.compile(rb"(0|[1-9][0-9]{0,8})(?:/|\Z)")
+ITEM_NUMBER = re.compile(rb"([0-9]{1,9})(?:/|\Z)")
+
+
+class SurplusItems(KeyFileError):
+    """A list has items in the cluster that the import would leave behind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +54,10 @@ def check_splits(
             "put the document's JSON in quotes. To replace a document with separate keys, delete "
             "its key first"
         )
-    if not only_new and (surplus := _surplus_items(scope, cluster)):
-        raise KeyFileError(
-            f"a list is shorter in the file than in the cluster, so the import would leave "
+    if surplus := _surplus_items(scope, cluster, only_new):
+        raise SurplusItems(
+            "a list is shorter in the file than in the cluster, or is numbered differently (00, 01 "
+            "and so on if it has more than ten items), so the import would leave "
             f"{_listed(surplus)} behind. Nothing was changed. Delete these keys first, or use "
             f"{prune_option} to delete all keys that aren't in the file"
         )
@@ -64,7 +71,7 @@ def _documents(scope: ImportScope, cluster: ClusterKeys) -> list[bytes]:
     return [kv.key for kv in found if kv and is_json(kv.value or b"")]
 
 
-def _surplus_items(scope: ImportScope, cluster: ClusterKeys) -> list[bytes]:
+def _surplus_items(scope: ImportScope, cluster: ClusterKeys, only_new: bool) -> list[bytes]:
     lists = {
         key.removesuffix(b"/") + b"/": length
         for key, length in scope.splits.items()
@@ -78,18 +85,23 @@ def _surplus_items(scope: ImportScope, cluster: ClusterKeys) -> list[bytes]:
     surplus = {
         key
         for key in _permitted(cluster.names, ranges, cluster.denied)
-        if not scope.has(key) and not scope.is_excluded(key) and _is_beyond_a_list(key, lists)
+        if not scope.has(key) and not scope.is_excluded(key) and _is_surplus(key, lists, only_new)
     }
     # A key with a lease belongs to a running program. etcd omits leases from a list of names.
     found = _permitted(cluster.get, sorted(surplus), cluster.denied)
     return [kv.key for kv in found if kv and not kv.lease]
 
 
-def _is_beyond_a_list(key: bytes, lengths: dict[bytes, int]) -> bool:
+def _is_surplus(key: bytes, lengths: dict[bytes, int], only_new: bool) -> bool:
     for slash in re.finditer(b"/", key):
         length = lengths.get(key[: slash.end()])
         number = ITEM_NUMBER.match(key, slash.end())
-        if length is not None and number and int(number[1]) >= length:
+        if length is None or not number:
+            continue
+        if int(number[1]) >= length:
+            if not only_new:
+                return True
+        elif len(number[1]) != item_digits(length):
             return True
     return False
 

@@ -36,13 +36,24 @@ class Split:
     length: int | None = None
 
 
+def item_digits(length: int) -> int:
+    """Return how many digits each number has in a list of `length` items. The numbers are padded
+    with zeros, because etcd and Traefik sort keys as text, and would put 10 before 2."""
+    return len(str(max(length - 1, 0)))
+
+
+def _item_names(length: int) -> list[str]:
+    digits = item_digits(length)
+    return [str(number).zfill(digits) for number in range(length)]
+
+
 def flattened(node: Pairs | list[Any], folder: str = "") -> Iterator[tuple[str, Any] | Split]:
     """Yield (key, value) for each value in a mapping or list, and a `Split` for each mapping and
     list. Raises `KeyFileError` if something has no value that could be stored."""
     is_list = isinstance(node, list)
     yield Split(folder.encode(errors="surrogatepass"), len(node) if is_list else None)
     names: set[str] = set()
-    for name, item in zip(map(str, range(len(node))), node, strict=True) if is_list else node:
+    for name, item in zip(_item_names(len(node)), node, strict=True) if is_list else node:
         key = f"{folder.removesuffix('/')}/{name.removeprefix('/')}" if folder else name
         if name in names:
             raise KeyFileError(f"duplicate key {key[:200]!r}")

@@ -50,7 +50,7 @@ def test_list_becomes_numbered_keys(client, imported) -> None:
         (["a", "b"], ["a"], "/app/list/1"),
         ([{"url": "a"}, {"url": "b"}], [{"url": "b"}], "/app/list/1/url"),
         (["a"], [], "/app/list/0"),
-        (list(range(11)), list(range(10)), "/app/list/10"),
+        (list(range(12)), list(range(11)), "/app/list/11"),
         ([["a", "b"]], [["a"]], "/app/list/0/1"),
     ],
 )
@@ -65,6 +65,37 @@ def test_shortened_list_needs_prune(client, imported, longer, shorter, surplus) 
     assert contents(client).keys() == before.keys() - {surplus}
 
 
+@pytest.mark.parametrize(("length", "last"), [(10, "9"), (11, "10"), (100, "99"), (101, "100")])
+def test_keys_of_a_list_sort_in_its_order(client, imported, length: int, last: str) -> None:
+    imported({"list": list(range(length))})
+    assert list(contents(client).values()) == [str(number) for number in range(length)]
+    assert max(contents(client)) == f"/app/list/{last}"
+
+
+@pytest.mark.parametrize(("old", "new"), [(10, 11), (11, 10), (11, 2), (100, 101)])
+def test_list_whose_numbers_change_their_length_needs_prune(client, imported, old, new) -> None:
+    imported({"list": list(range(old))})
+    document = {"list": list(range(new))}
+    for options in ((), ("--only-new",)):
+        assert "numbered differently" in imported(document, *options).err
+    assert imported(document, "--prune=/app/", f"--expect-deletions={old}").code == 0
+    assert list(contents(client).values()) == [str(number) for number in range(new)]
+
+
+def test_long_list_grows_without_prune(client, imported) -> None:
+    imported({"list": list(range(11))})
+    assert "1 new, 0 changed" in imported({"list": list(range(12))}).out
+
+
+def test_list_item_that_was_added_by_hand_is_drift(client, imported) -> None:
+    imported({"list": ["a"]})
+    assert imported({"list": ["a"]}, "--dry-run", "--exit-code").code == 0
+    client.put("/app/list/1", "b")
+    drift = imported({"list": ["a"]}, "--dry-run", "--exit-code")
+    assert drift.code == 1 and "/app/list/1" in drift.out
+    assert imported({"list": ["a"]}, "--dry-run").code == 3
+
+
 def test_shortened_list_outside_the_pruned_prefix_is_refused(client, kvctl) -> None:
     client.put("/b/list/1", "old")
     data = b'{"/a/key": 1, "/b/list": ["new"]}'
@@ -72,7 +103,7 @@ def test_shortened_list_outside_the_pruned_prefix_is_refused(client, kvctl) -> N
 
 
 def test_list_may_grow_next_to_keys_that_are_not_its_items(client, imported) -> None:
-    for name in ("list/0", "list/5th", "list/007", "list/name", "list2/9", "list/8/kept"):
+    for name in ("list/0", "list/5th", "list/name", "list2/9", "list/8/kept"):
         client.put(f"/app/{name}", "old")
     client.put("/app/list/9", "registered", lease=client.grant_lease(600).ID)
     assert imported({"list": ["a", "b"]}, "--exclude=/app/list/8").code == 0

@@ -252,17 +252,17 @@ def test_traefik_follows_an_import_that_shortens_a_list(
     assert get(traefik.websecure, "/shop/cart", is_tls=True) == (200, "/shop/cart")
 
 
-def test_traefik_keeps_the_order_of_a_long_list_only_in_one_string(server, start, imported) -> None:
-    """Traefik sorts the numbers in keys as text. The guide says so, and gives this remedy."""
-    paths = [f"/{number}" for number in range(11)]
-    middlewares = {
-        "list": {"stripPrefix": {"prefixes": paths}},
-        "string": {"stripPrefix": {"prefixes": ",".join(paths)}},
+def test_traefik_keeps_the_order_of_long_lists(server, start, imported) -> None:
+    paths = [f"/{number}" for number in range(101)]
+    servers = [{"url": f"http://127.0.0.1:1/{number}"} for number in range(11)]
+    http = {
+        "middlewares": {"strip": {"stripPrefix": {"prefixes": paths}}},
+        "services": {"shop": {"loadBalancer": {"servers": servers}}},
     }
-    assert imported(json.dumps(middlewares), "--prefix=traefik/http/middlewares/").code == 0
+    assert imported(json.dumps(http), "--prefix=traefik/http/").code == 0
     loaded = from_keys(start, server).loaded()
-    assert loaded["middlewares/list"]["stripPrefix"]["prefixes"] == sorted(paths)
-    assert loaded["middlewares/string"]["stripPrefix"]["prefixes"] == paths
+    assert loaded["middlewares/strip"]["stripPrefix"]["prefixes"] == paths
+    assert loaded["services/shop"]["loadBalancer"]["servers"] == servers
 
 
 def test_traefik_serves_the_guides_file_with_the_guides_permission(
