@@ -3,8 +3,9 @@ keys are deleted, and which values get a warning."""
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -15,6 +16,7 @@ from kvserver.admin.values.value_check import is_text, problem_of
 
 K = TypeVar("K", bound=KeyValue)
 FOLDERS_SHOWN = 8
+PATTERN_OR_LIST = re.compile(rb"[*?\[{^$|\\,;\s]")
 
 
 def ends_in_name(prefix: bytes) -> bool:
@@ -35,7 +37,7 @@ class ImportScope:
     nor deleted.
 
     Before you write, call `placed` for each file, and then `split_check.check_splits`,
-    `check_keys`, `deleted` and `check_deletions`."""
+    `check_keys`, `deleted`, `check_exclusions` and `check_deletions`."""
 
     def __init__(
         self,
@@ -54,6 +56,7 @@ class ImportScope:
         """The `Split.length` at each key of the cluster where a file has a mapping or a list."""
         self._imported: dict[bytes, tuple[str, int]] = {}
         """The file and the hash of the value, by the digest of the key."""
+        self._matched_exclusions: set[bytes] = set()
         self._kept_folders: tuple[bytes, ...] = ()
         self._file_folder = self.prefix
         """The folder that the file describes: `prefix`, or else the deepest folder that has all of
@@ -147,7 +150,31 @@ class ImportScope:
         raise KeyFileError(f"the key {key_text(name)} would be empty without its prefix")
 
     def is_excluded(self, key: bytes) -> bool:
-        return (key + b"/").startswith(self.excluded)
+        """Whether a key of a file or of the cluster is excluded. Records the matches."""
+        matches = [one for one in self.excluded if (key + b"/").startswith(one)]
+        self._matched_exclusions.update(matches)
+        return bool(matches)
+
+    def check_exclusions(self, exists: Callable[[bytes], bool], *, loses_values: bool) -> list[str]:
+        """Return a warning for each exclusion that matches no key, such as a new team's folder.
+
+        Raises `KeyFileError` instead if the exclusion looks like a mistake, and the import
+        `loses_values` by overwriting or deleting keys. `exists` says whether the cluster has a
+        key or folder."""
+        warnings = []
+        for name in self.excluded:
+            if name in self._matched_exclusions or exists(name):
+                continue
+            problem = f"the exclusion {key_text(name)} matches no key in the files or the cluster"
+            # Without a folder, `stray_exclusion` can't tell a full name from a relative one.
+            if loses_values and (PATTERN_OR_LIST.search(name) or not (self.prefix or self.pruned)):
+                raise KeyFileError(
+                    f"{problem}, so it wouldn't protect the keys that the import overwrites or "
+                    "deletes. Nothing was changed. An exclusion is the full name of one key or "
+                    "folder, not a pattern or a list. Correct it, or remove it"
+                )
+            warnings.append(problem)
+        return warnings
 
     def has(self, key: bytes) -> bool:
         """Whether one of the files has this key of the cluster."""
@@ -175,7 +202,7 @@ class ImportScope:
 
         A key with a lease stays, because it belongs to a running program, like a lock."""
         for kv in existing:
-            if kv.lease or self.is_excluded(kv.key):
+            if self.is_excluded(kv.key) or kv.lease:
                 continue
             self._permanent_count += 1
             if not self.has(kv.key) and not (kv.key + b"/").startswith(self._kept_folders):

@@ -18,7 +18,7 @@ from kvserver.admin.imports import ImportScope, key_text
 from kvserver.admin.values.key_files import KeyFileError, KeyValue
 from kvserver.admin.values.key_mappings import item_digits
 from kvserver.admin.values.value_check import is_json
-from kvserver.client.key_ranges import KeyRange
+from kvserver.client.key_ranges import KeyRange, prefix_range
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -39,6 +39,11 @@ class ClusterKeys:
     get: Callable[[Sequence[bytes]], Iterable[KeyValue | None]]
     names: Callable[[Sequence[KeyRange]], Iterable[bytes]]
     denied: type[Exception]
+
+    def exists(self, folder: bytes) -> bool:
+        """Whether the user can see a key in a folder, or a key with the folder's name."""
+        keys = _permitted(self.get, [folder.removesuffix(b"/") or folder], self.denied)
+        return any(keys) or any(_permitted(self.names, [prefix_range(folder)], self.denied))
 
 
 def check_splits(

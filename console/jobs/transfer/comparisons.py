@@ -184,11 +184,13 @@ def from_upload(
     may_attach = _lease_checker(reader)
     notes = []
     invalid_count = 0
+    loses_values = False
     with plan.source_path.open("rb") as file:
         entries = scope.placed(read_items(file, kind, must_be_complete=bool(pruned)))
         for entry, now in _with_current_keys(reader, entries):
             found = _entry_difference(entry, now, may_attach, restores=False)
             before = now.value if now else None
+            loses_values |= bool(found and now)
             if found and (warning := syntax_warning(entry.key, before, entry.value)):
                 invalid_count += 1
                 if invalid_count <= WARNINGS_SHOWN:
@@ -200,7 +202,11 @@ def from_upload(
         notes.append(f"Excluded keys in the file: {scope.excluded_count:,}. They aren't imported.")
     if pruned:
         for key in scope.deleted(walk(reader, prefix_range(scope.pruned), 0, has_values=True)):
+            loses_values = True
             yield difference(None, key, _no_lease)
+    warnings = scope.check_exclusions(_cluster_keys(reader).exists, loses_values=loses_values)
+    notes += [f"Warning: {warning}." for warning in warnings]
+    if pruned:
         scope.check_deletions(deletion_count, 'the field "Number of keys to delete"')
     if invalid_count > WARNINGS_SHOWN:
         notes.append(f"In all, {invalid_count:,} new values have syntax errors.")

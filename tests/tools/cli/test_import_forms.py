@@ -261,6 +261,48 @@ def test_exclusion_that_cannot_be_meant_is_refused(client, imported, excluded: s
     assert imported({"a": 1}, "--prune=/app/", f"--exclude={excluded}").code == 128
 
 
+def test_exclusion_of_the_whole_import_is_named(client, imported) -> None:
+    assert "would exclude the whole import" in imported({"a": 1}, "--exclude=/app/").err
+
+
+@pytest.mark.parametrize("excluded", ["/app/team/*", "/app/a,/app/team", "/app/a /app/team"])
+def test_unmatched_pattern_is_refused_if_values_would_be_lost(client, imported, excluded) -> None:
+    imported({"a": 1, "team": {"b": 1}})
+    before = contents(client)
+    for refused in (
+        imported({"a": 2}, f"--exclude={excluded}"),
+        imported({"a": 1}, f"--exclude={excluded}", "--prune=/app/"),
+    ):
+        assert refused.code == 3 and "matches no key" in refused.err
+    assert contents(client) == before
+    added = imported({"new": 1}, f"--exclude={excluded}")
+    assert added.code == 0 and "! the exclusion" in added.out
+
+
+def test_relative_exclusion_without_a_prefix_is_refused(client, kvctl) -> None:
+    client.put("/app/password", "real")
+    data = b'{"/app/password": "placeholder", "/app/a": 1}'
+    assert kvctl("import", "-y", "--exclude=password", stdin=data).code == 3
+    assert kvctl("import", "-y", "--exclude=/app/password", stdin=data).code == 0
+    assert contents(client) == {"/app/password": "real", "/app/a": "1"}
+
+
+def test_exclusion_of_a_team_without_keys_is_a_warning(client, imported) -> None:
+    imported({"a": 1, "b": 1, "old": 1})
+    result = imported({"a": 2, "b": 1}, "--prune=/app/", "--exclude=/app/team")
+    assert "! the exclusion /app/team/ matches no key" in result.out
+    assert contents(client) == {"/app/a": "2", "/app/b": "1"}
+
+
+@pytest.mark.parametrize("options", [(), ("--prune=/app/",)])
+@pytest.mark.parametrize("key", ["/app/x,y", "/app/x,y/z"])
+def test_exclusion_that_matches_only_in_the_cluster_is_silent(client, imported, key, options):
+    client.put(key, "1")
+    client.put("/app/a", "1")
+    result = imported({"a": 2}, "--exclude=/app/x,y", *options)
+    assert result.code == 0 and "!" not in result.out
+
+
 def test_export_goes_to_another_prefix(client, kvctl, done) -> None:
     for key in ("/stage/a", "/stage/b/c", "/stage-eu/a", "/prod/a", "/prod/old"):
         client.put(key, key)

@@ -212,6 +212,10 @@ def test_export_goes_to_another_folder_except_its_secret(as_editor, store: Store
     prod = show(prefix + b"prod/")
     fields = {"stripped": show(prefix + b"stage/"), "prefix": prod, "pruned": prod}
     assert errors(import_with(as_editor, data, excluded="secret", **fields)) == {"excluded"}
+    pattern = import_with(as_editor, data, excluded=f"{prod}sec*", **fields)
+    assert errors(pattern) == {"file"} and "matches no key" in plain(pattern.text)
+    unused = import_with(as_editor, data, excluded=f"{prod}team", **fields)
+    assert not errors(unused) and "matches no key" in plain(unused.text)
     apply(as_editor, import_with(as_editor, data, excluded=f"{prod}secret", **fields))
     assert values(prefix) == staging | {b"prod/a": b"1", b"prod/secret": b"real"}
 
