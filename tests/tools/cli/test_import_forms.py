@@ -332,3 +332,12 @@ def test_mapping_is_checked_at_its_keys_without_the_stripped_prefix(client, impo
 )
 def test_only_drift_has_the_status_1(client, imported, words: list[str], status: int) -> None:
     assert imported({"a": 1}, "--dry-run", "--exit-code", *words).code == status
+
+
+@pytest.mark.parametrize("option", ["--prefix", "--prune", "--strip-prefix"])
+def test_repeated_prefix_option_is_refused(client, kvctl, option: str) -> None:
+    words = ("import", "--dry-run", "--exit-code", f"{option}=/y/")
+    data = b'{"/y/a": 1, "/y/b": 1}' if option != "--prefix" else b'{"a": 1}'
+    refused = kvctl(*words, f"{option}=/x/", stdin=data)
+    assert refused.code == 128 and f"{option} may be given only once" in refused.err
+    assert kvctl(*words, stdin=data).code == 1
