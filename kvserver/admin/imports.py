@@ -56,6 +56,7 @@ class ImportScope:
         """The `Split.length` at each key of the cluster where a file has a mapping or a list."""
         self._imported: dict[bytes, tuple[str, int]] = {}
         """The file and the hash of the value, by the digest of the key."""
+        self._yes_or_no_keys: list[bytes] = []
         self._matched_exclusions: set[bytes] = set()
         self._kept_folders: tuple[bytes, ...] = ()
         self._file_folder = self.prefix
@@ -97,6 +98,8 @@ class ImportScope:
             if self.is_excluded(key):
                 self.excluded_count += 1
             elif self._add_key(key, item.value, source):
+                if item.is_yes_or_no:
+                    self._yes_or_no_keys.append(key)
                 yield replace(item, key=key)
         if is_empty:
             raise KeyFileError("the file has no keys")
@@ -128,7 +131,7 @@ class ImportScope:
     def _add_split(self, split: Split) -> None:
         if not (split.key + b"/").startswith(self.stripped):
             return  # a parent of the stripped prefix
-        key = self._prefixed(split.key[len(self.stripped) :])
+        key = self._moved(split.key)
         if not key or self.is_excluded(key):
             return
         # Two lists at one key would be merged item by item, which neither author has meant.
@@ -145,7 +148,7 @@ class ImportScope:
                 f"the key {key_text(name)} doesn't begin with {key_text(self.stripped)}, so that "
                 "prefix can't be removed"
             )
-        if key := self._prefixed(name.removeprefix(self.stripped)):
+        if key := self._moved(name):
             return key
         raise KeyFileError(f"the key {key_text(name)} would be empty without its prefix")
 
@@ -191,6 +194,17 @@ class ImportScope:
                 f"the file has no key under {key_text(self.pruned)}, so the import would delete "
                 "all keys there. Check the file and the prefix"
             )
+
+    def value_warnings(self) -> list[str]:
+        """Return a warning if the files have values that their authors may mean as booleans."""
+        keys = self._yes_or_no_keys
+        if not keys:
+            return []
+        others = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
+        return [
+            f"{key_text(keys[0])}{others}: yes, no, on and off are stored as text, which programs "
+            "such as Traefik don't accept as booleans. Write true or false, or quote the text"
+        ]
 
     def keep(self, name: bytes) -> None:
         """Protect the keys of a file or directory that the import skips from deletion."""
@@ -249,6 +263,11 @@ class ImportScope:
         """Return the folder of `key` that is next to the file's folder, or directly inside it."""
         shared = self._shared_folder(key, self._file_folder)
         return key[: key.find(b"/", len(shared)) + 1] or shared
+
+    def _moved(self, name: bytes) -> bytes:
+        """Replace `stripped` with `prefix`. A second slash after `stripped` belongs to the name."""
+        rest = name[len(self.stripped) :]
+        return self.prefix + rest if self.stripped.endswith(b"/") else self._prefixed(rest)
 
     def _prefixed(self, name: bytes) -> bytes:
         return self.prefix + (name.removeprefix(b"/") if self.prefix.endswith(b"/") else name)

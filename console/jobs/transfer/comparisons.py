@@ -205,7 +205,7 @@ def from_upload(
             loses_values = True
             yield difference(None, key, _no_lease)
     warnings = scope.check_exclusions(_cluster_keys(reader).exists, loses_values=loses_values)
-    notes += [f"Warning: {warning}." for warning in warnings]
+    notes += [f"Warning: {warning}." for warning in scope.value_warnings() + warnings]
     if pruned:
         scope.check_deletions(deletion_count, 'the field "Number of keys to delete"')
     if invalid_count > WARNINGS_SHOWN:

@@ -341,3 +341,18 @@ def test_repeated_prefix_option_is_refused(client, kvctl, option: str) -> None:
     refused = kvctl(*words, f"{option}=/x/", stdin=data)
     assert refused.code == 128 and f"{option} may be given only once" in refused.err
     assert kvctl(*words, stdin=data).code == 1
+
+
+def test_stripping_a_prefix_keeps_a_double_slash(client, imported) -> None:
+    imported({"/s//a": 1, "/s/a": 2}, "--strip-prefix=/s/")
+    assert contents(client) == {"/app//a": "1", "/app/a": "2"}
+
+
+@pytest.mark.parametrize(
+    ("text", "has_warning"),
+    [("yes", True), ("Off", True), ("'yes'", False), ("true", False), ("none", False)],
+)
+def test_unquoted_yes_or_no_gets_a_warning(client, done, files, text, has_warning) -> None:
+    output = done("import", *files(f"a: {text}"), "--prefix=/app/", "--yes")
+    assert ("! /app/a: yes, no, on and off" in output) == has_warning
+    assert contents(client) == {"/app/a": text.strip("'")}
