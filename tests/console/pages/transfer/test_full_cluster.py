@@ -3,6 +3,7 @@ low --max-txn-ops."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
 import pytest
@@ -10,11 +11,12 @@ from django.urls import reverse
 
 from console.cluster_api import Writer
 from console.cluster_api.client_pool import clients
+from console.domain.byte_text import show
 from console.models import Cluster
 from console.monitoring.sampler import sampler
 from kvserver.admin import batches
 from tests.console.support.pages import select, states
-from tests.console.support.previews import apply, ask, effect, follow, values
+from tests.console.support.previews import apply, ask, effect, follow, upload, values
 from tests.console.support.store import Store
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds
@@ -117,3 +119,15 @@ def test_change_over_a_lowered_txn_limit_is_resumed_in_batches(as_editor, member
     page = follow(as_editor, result, "Resume")
     assert "in-batches" in states(page)
     assert effect(apply(as_editor, page)) == "Moved 5 keys"
+
+
+@pytest.mark.integration
+def test_import_keeps_folders_whole_in_smaller_transactions(
+    as_editor, cluster, member, store, prefix
+) -> None:
+    restart_with(member, "--max-txn-ops=100")
+    router = dict.fromkeys("abcdefg", 1)
+    data = json.dumps({f"{show(prefix)}r{number}": router for number in range(40)}).encode()
+    assert effect(apply(as_editor, upload(as_editor, data, "json"))) == "Created 280 keys"
+    keys = store.client.iterate(prefix)
+    assert len({(kv.key.rpartition(b"/")[0], kv.mod_revision) for kv in keys}) == 40
