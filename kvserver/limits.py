@@ -45,6 +45,10 @@ UNAPPLIED_ENTRIES_MAX: Final = 5000
 """New proposals are rejected while more than this many committed entries wait to be applied
 (spec/kv.md L3)."""
 
+# The users' last use (spec/auth.md §11)
+UNSAVED_USE_SECONDS_MAX: Final = 600
+"""A user's time is saved when it has moved this far, so a crash can make it this much too old."""
+
 # Values that tools and the console display
 INFLATED_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most bytes that a compressed value is expanded to."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from kvserver.limits import UNSAVED_USE_SECONDS_MAX
 from kvserver.proto import clients_pb2
 
 
@@ -15,19 +16,35 @@ class LastUse:
     time: int
     """The newest recorded request, or 0. There may be a newer one, unless `is_exact`."""
     since: int
-    """The time since which all requests are known, or 0 if there is no such time."""
+    """The time since which all members have recorded requests, or 0 if there is no such time."""
 
     @property
     def is_exact(self) -> bool:
         return 0 < self.since <= self.time
+
+    @property
+    def missing_minutes(self) -> int:
+        """If `time` is shortly before `since`, for how long after `time` a request may be missing;
+        otherwise 0. That period extends past `since`, because a crash loses unsaved times."""
+        is_close = 0 < self.time < self.since <= self.time + UNSAVED_USE_SECONDS_MAX
+        return UNSAVED_USE_SECONDS_MAX // 60 if is_close else 0
+
+    @property
+    def complete_since(self) -> int:
+        """`since`, or the end of `missing_minutes`."""
+        return self.time + UNSAVED_USE_SECONDS_MAX if self.missing_minutes else self.since
 
     def describe(self, format_time: Callable[[int], str]) -> str:
         """Return a time, "not seen since TIME" or "unknown". The last two are followed by the
         newest recorded request, if there is one."""
         if self.is_exact:
             return format_time(self.time)
-        text = f"not seen since {format_time(self.since)}" if self.since else "unknown"
-        return f"{text} (seen {format_time(self.time)})" if self.time else text
+        if self.missing_minutes:
+            return f"{format_time(self.time)} or up to {self.missing_minutes} minutes later"
+        if not self.since:
+            return f"unknown (seen {format_time(self.time)})" if self.time else "unknown"
+        text = f"not seen since {format_time(self.since)}"
+        return f"{text} (earlier use: {format_time(self.time)})" if self.time else text
 
 
 @dataclass(frozen=True, slots=True)

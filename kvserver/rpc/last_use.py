@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from kvserver.limits import UNSAVED_USE_SECONDS_MAX
 from kvserver.member.disk.interfaces import LogThread
 from kvserver.member.runtime import Runtime
 from kvserver.membership import Membership
@@ -16,8 +17,6 @@ from kvserver.rpc.access import Access
 from kvserver.storage.last_use_file import UseRecord
 
 UPDATE_SECONDS: Final = 5.0
-UNSAVED_SECONDS_MAX: Final = 600
-"""A user's time is saved when it has moved this far, so a crash can make it this much too old."""
 
 
 class LastUseRecorder:
@@ -103,7 +102,7 @@ def _is_outdated(saved: UseRecord, current: UseRecord) -> bool:
         saved.since != current.since
         or saved.times.keys() != current.times.keys()
         or any(
-            abs(time - saved.times[name]) >= UNSAVED_SECONDS_MAX
+            abs(time - saved.times[name]) >= UNSAVED_USE_SECONDS_MAX
             for name, time in current.times.items()
         )
     )

@@ -19,11 +19,27 @@ def text(uses: LastUses, user: str) -> str:
 
 @pytest.mark.parametrize(
     ("user", "expected"),
-    [("ann", "40"), ("bob", "not seen since 20 (seen 15)"), ("eve", "not seen since 20")],
+    [("ann", "40"), ("bob", "15 or up to 10 minutes later"), ("eve", "not seen since 20")],
 )
 def test_newest_use_and_latest_start_count(user: str, expected: str) -> None:
     uses = combine([member(1, 10, ann=40, bob=15), member(2, 20, ann=30)])
     assert (text(uses, user), uses.problem) == (expected, "")
+
+
+@pytest.mark.parametrize(
+    ("since", "expected", "complete_since"),
+    [
+        (1000, "1000", 1000),
+        (1001, "1000 or up to 10 minutes later", 1600),
+        (1600, "1000 or up to 10 minutes later", 1600),
+        (1601, "not seen since 1601 (earlier use: 1000)", 1601),
+    ],
+)
+def test_user_is_unseen_only_after_the_period_that_a_crash_can_lose(
+    since: int, expected: str, complete_since: int
+) -> None:
+    use = combine([member(1, 10, ann=1000), member(2, since)]).of("ann")
+    assert (use.describe(str), use.complete_since) == (expected, complete_since)
 
 
 def test_missing_member_makes_every_use_unknown() -> None:

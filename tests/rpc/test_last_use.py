@@ -9,7 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvserver import errors
-from kvserver.rpc.last_use import UNSAVED_SECONDS_MAX, LastUseRecorder
+from kvserver.admin.last_use import LastUse
+from kvserver.limits import UNSAVED_USE_SECONDS_MAX
+from kvserver.rpc.last_use import LastUseRecorder
 from kvserver.storage.datadir import LOCK_NAME, DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.last_use_file import (
@@ -79,13 +81,25 @@ def test_busy_user_is_saved_rarely_and_at_the_stop(tmp_path: Path) -> None:
     member = Member(tmp_path)
     member.tick(START, "u")
     member.writes = 0
-    end = START + UNSAVED_SECONDS_MAX + 100
+    end = START + UNSAVED_USE_SECONDS_MAX + 100
     for now in range(START, end + 1, 5):
         member.tick(now, "u")
     assert member.writes == 1
-    assert read_use_record(FS, str(tmp_path)).times == {"u": START + UNSAVED_SECONDS_MAX}
+    assert read_use_record(FS, str(tmp_path)).times == {"u": START + UNSAVED_USE_SECONDS_MAX}
     member.recorder.stop()
     assert read_use_record(FS, str(tmp_path)).times == {"u": end}
+
+
+@pytest.mark.parametrize("delay", [10, UNSAVED_USE_SECONDS_MAX - 1, UNSAVED_USE_SECONDS_MAX])
+def test_use_before_a_crash_is_not_denied(tmp_path: Path, delay: int) -> None:
+    """The record begins again between two uses, and the crash may lose the second one."""
+    member = Member(tmp_path)
+    member.tick(START, "u")
+    member.removed.append(7)
+    member.tick(START + 5)
+    member.tick(START + delay, "u")
+    record = Member(tmp_path, now=5000, removed=1).tick(5005)
+    assert "not seen" not in LastUse(record.times["u"], record.since).describe(str)
 
 
 def test_user_that_is_created_again_has_no_use(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ def last_use_text(use: LastUse) -> str:
 
 
 def _json_fields(name: str, use: LastUse) -> dict[str, str | None]:
-    return {"user": name, "last_seen": _iso(use.time), "complete_since": _iso(use.since)}
+    return {"user": name, "last_seen": _iso(use.time), "complete_since": _iso(use.complete_since)}
 
 
 def _iso(seconds: int) -> str | None:

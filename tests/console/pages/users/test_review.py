@@ -8,6 +8,7 @@ import pytest
 
 from console.cluster_api import Unreachable
 from console.pages.users import review
+from kvserver.admin.last_use import LastUses
 from kvserver.proto.auth_pb2 import Permission
 from tests.console.support.pages import cell, fact, links, select, texts
 from tests.console.support.users import as_user, url
@@ -61,6 +62,19 @@ def test_last_use_is_shown_on_keydeck_and_absent_on_etcd(admin, auth_admin, memb
     for dialog in dialogs:
         assert "last used just now" in fact(admin.get(url(dialog, name="active")), "last-use")
         assert "hasn't been seen since" in fact(admin.get(url(dialog, name="idle")), "last-use")
+
+
+@pytest.mark.parametrize("dialog", ["delete_user", "user_password"])
+@pytest.mark.parametrize(
+    ("since", "expected"), [(1600, "may be incomplete for 10 minutes"), (1601, "no use after that")]
+)
+def test_dialog_explains_a_use_before_the_records_begin(
+    admin, auth_admin, monkeypatch, dialog, since, expected
+):
+    monkeypatch.setattr(review, "last_uses", lambda *_: LastUses({"amy": 1000}, since))
+    auth_admin.user("amy")
+    text = fact(admin.get(url(dialog, name="amy")), "last-use")
+    assert expected in text and "hasn't been seen" not in text
 
 
 @pytest.mark.parametrize("page", ["users", "delete_user"])
