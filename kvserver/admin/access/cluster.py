@@ -65,7 +65,7 @@ def _call_of(step: Step, without_password: Container[str]) -> tuple[str, Any]:
             password = "" if options.no_password else secrets.token_urlsafe(24)
             request = rpc.AuthUserAddRequest(name=step.user, password=password, options=options)
             return "UserAdd", request
-        case Action.ADD_ROLE:
+        case Action.ADD_ROLE | Action.RESERVE_NAME:
             return "RoleAdd", rpc.AuthRoleAddRequest(name=step.role)
         case Action.GRANT_ROLE:
             return "UserGrantRole", rpc.AuthUserGrantRoleRequest(user=step.user, role=step.role)

@@ -41,8 +41,10 @@ class Action(Enum):
     """The kinds of steps, in the preferred order.
 
     Users are added before roles. Otherwise an interrupted import could leave a role without the
-    user of the same name, which is how a deleted user is recognized."""
+    user of the same name, which is how a deleted user is recognized. RESERVE_NAME adds that role
+    for a user that is about to be deleted."""
 
+    RESERVE_NAME = auto()
     DELETE_USER = auto()
     ADD_USER = auto()
     ADD_ROLE = auto()

@@ -60,8 +60,8 @@ def plan(current: Directory, target: Directory) -> list[Step]:
 
 
 def _differences(current: Directory, target: Directory) -> Iterator[Step]:
-    for user in sorted(current.users.keys() - target.users.keys()):
-        yield Step(Action.DELETE_USER, user)
+    deleted = current.users.keys() - target.users.keys()
+    yield from (Step(Action.DELETE_USER, user) for user in sorted(deleted))
     for user, wanted in sorted(target.users.items()):
         if user not in current.users:
             yield Step(Action.ADD_USER, user)
@@ -70,7 +70,7 @@ def _differences(current: Directory, target: Directory) -> Iterator[Step]:
         yield from (Step(Action.REVOKE_ROLE, user, role) for role in sorted(held - wanted))
     for role, permissions in sorted(target.roles.items()):
         if role not in current.roles:
-            yield Step(Action.ADD_ROLE, role=role)
+            yield Step(Action.RESERVE_NAME if role in deleted else Action.ADD_ROLE, role=role)
         yield from _permission_differences(role, current.roles.get(role, ()), permissions)
 
 

@@ -10,14 +10,17 @@ from kvserver.admin.access.model import ROOT, Directory, Refused
 def target_of(current: Directory, listed: Directory, *, prunes: bool) -> Directory:
     """Return `current` with the users and roles that a file has `listed`. Raises `Refused`.
 
-    Pruning deletes the other users except root. It only empties the other roles, because a role may
-    be all that shows that a leaked certificate has its name."""
+    Pruning deletes the other users except root. It leaves a role with the name of each, and only
+    empties the other roles, because a role is all that shows that a certificate may have its name.
+    """
     roles = {name: () if prunes else held for name, held in current.roles.items()}
     roles |= listed.roles
     if ROOT in roles:  # its permissions have no effect
         roles[ROOT] = current.roles.get(ROOT, ())
     users = {name: held for name, held in current.users.items() if not prunes or name == ROOT}
     users |= listed.users
+    for name in current.users.keys() - users.keys():
+        roles.setdefault(name, ())
     problems = [
         *(
             _problem_of_adding(name, current)

@@ -147,6 +147,8 @@ def _preview(
             text = f"user {step.user}: role {step.role}"
         elif step.user:
             text = f"user {step.user}{notes.get(step.user, '')}"
+        elif step.action is Action.RESERVE_NAME:
+            text = f"role {step.role} (marks the deleted user's name as used)"
         else:
             text = f"role {step.role}"
         yield f"{SIGNS.get(step.action, '+')} {one_line(text)}"

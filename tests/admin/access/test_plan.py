@@ -50,7 +50,7 @@ class Server:
                 store.delete_user(step.user)
             case Action.ADD_USER:
                 store.add_user(step.user, b"", False)
-            case Action.ADD_ROLE:
+            case Action.ADD_ROLE | Action.RESERVE_NAME:
                 store.add_role(step.role)
             case Action.GRANT_PERMISSION | Action.CHANGE_PERMISSION:
                 self.grant(step.role, step.permission)
@@ -199,6 +199,12 @@ def test_renamed_role_is_granted_before_the_old_one_is_emptied():
     server = Server(directory({"r1": (A,)}, ann="r1"))
     import_safely(server, directory({"r2": (A,)}, ann="r2"))
     assert server.directory().roles == {"r1": (), "r2": (A,)}
+
+
+@pytest.mark.parametrize("roles", [{}, {"ann": (A,)}])
+def test_role_with_a_users_name_is_added_before_the_user_is_deleted(roles):
+    steps = import_safely(Server(directory({}, ann="")), directory(roles))
+    assert [step.action for step in steps[:2]] == [Action.RESERVE_NAME, Action.DELETE_USER]
 
 
 def test_permission_is_narrowed_in_one_step():

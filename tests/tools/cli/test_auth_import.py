@@ -174,12 +174,15 @@ def test_user_root_is_not_created_with_an_unknown_password(cluster):
     assert cluster.apply(text) == "+ user root: role root\n1 change\n1 change applied\n"
 
 
-def test_old_file_does_not_revive_a_deleted_application(cluster):
-    old_file = SHOP.replace("checkout", "shop")
+@pytest.mark.parametrize("name", ["shop", "carol"], ids=["with its own role", "without"])
+def test_old_file_does_not_revive_a_deleted_user(cluster, name):
+    old_file = SHOP.replace("checkout", name)
     cluster.apply(old_file)
     cluster.apply(NOTHING, "--prune")
+    assert cluster.apply(NOTHING, "--prune") == "0 changes\n"
     assert "old certificates work again" in cluster.refusal(old_file)
-    cluster.kvctl("user", "add", "shop", "--no-password")
+    cluster.apply(SHOP)  # another name
+    cluster.kvctl("user", "add", name, "--no-password")
     cluster.apply(old_file)
 
 
@@ -215,7 +218,7 @@ def test_change_during_the_confirmation_stops_the_import(cluster, monkeypatch):
     assert "checkout" not in cluster.exported()["users"]
 
 
-@pytest.mark.parametrize("done", [1, 3, 4])
+@pytest.mark.parametrize("done", [1, 2, 3, 5, 6])
 def test_stopped_import_prints_the_command_that_finishes_it(cluster, monkeypatch, done):
     cluster.apply("roles: {}\nusers: {a: [], b: []}")
     text = SHOP.replace("checkout", "shop")
@@ -230,7 +233,7 @@ def test_stopped_import_prints_the_command_that_finishes_it(cluster, monkeypatch
     with monkeypatch.context() as patch:
         patch.setattr(auth_files, "apply_step", fail_later)
         stopped = cluster.imported(text, "--prune", "--expect-deletions=2", "--yes")
-    assert f"{done} of 6 changes were applied" in stopped.err
+    assert f"{done} of 8 changes were applied" in stopped.err
     [command] = [line for line in stopped.err.splitlines() if "kvctl auth import" in line]
     finished = cluster.kvctl(*shlex.split(command)[1:])
     assert finished.code == 0, finished
