@@ -169,6 +169,7 @@ def _write(
     client: Client, steps: Sequence[Step], without_password: Container[str], *, pauses: bool
 ) -> None:
     done = 0
+    uncertain: Sequence[Step] = ()
     try:
         with deferred_signals() as interruption:
             for step in paced(steps) if pauses else steps:
@@ -179,9 +180,14 @@ def _write(
                 done += 1
         print(f"{_counted(done, 'change')} applied")
     except CallFailed as failure:
-        raise _stopped(steps, done, failure_text(failure), EXIT_FAILED) from None
+        reason = failure_text(failure)
+        if failure.is_outcome_unknown:
+            uncertain = steps[done : done + 1]
+        if _users(uncertain, Action.DELETE_USER):
+            reason += ". If that user was deleted, subtract 1 from --expect-deletions below"
+        raise _stopped(steps, done, reason, EXIT_FAILED) from None
     finally:  # a repeated import wouldn't know that these users are new
-        for user in _users(steps[:done], Action.ADD_USER):
+        for user in _users([*steps[:done], *uncertain], Action.ADD_USER):
             if user not in without_password:
                 print(one_line(f"Set a password with: kvctl user passwd {shlex.quote(user)}"))
 

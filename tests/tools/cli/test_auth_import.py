@@ -241,6 +241,34 @@ def test_stopped_import_prints_the_command_that_finishes_it(cluster, monkeypatch
     assert cluster.apply(text, "--prune") == "0 changes\n"
 
 
+def lose_first_response(patch, *, was_sent):
+    apply_step = auth_files.apply_step
+
+    def fail(*arguments):
+        if was_sent:
+            apply_step(*arguments)
+        raise CallFailed(Code.UNAVAILABLE, "connection reset", "", was_sent=was_sent, is_write=True)
+
+    patch.setattr(auth_files, "apply_step", fail)
+
+
+@pytest.mark.parametrize("was_sent", [True, False])
+def test_user_that_a_failed_call_may_have_created_needs_a_password(cluster, monkeypatch, was_sent):
+    with monkeypatch.context() as patch:
+        lose_first_response(patch, was_sent=was_sent)
+        stopped = cluster.imported(SHOP, "--yes")
+    line = "Set a password with: kvctl user passwd checkout"
+    assert (line in stopped.out, line in cluster.apply(SHOP)) == (was_sent, not was_sent)
+
+
+@pytest.mark.parametrize("was_sent", [True, False])
+def test_deletion_with_an_unknown_outcome_explains_the_count(cluster, monkeypatch, was_sent):
+    cluster.apply(SHOP.replace("checkout", "shop"))
+    lose_first_response(monkeypatch, was_sent=was_sent)
+    stopped = cluster.imported(NOTHING, "--prune", "--yes")
+    assert ("subtract 1 from --expect-deletions" in stopped.err) == was_sent
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 @pytest.mark.parametrize("tokens", ["simple", "jwt"])
