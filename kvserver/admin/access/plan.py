@@ -29,7 +29,7 @@ EVERYTHING = -1
 def plan(current: Directory, target: Directory) -> list[Step]:
     """Return the steps from `current` to `target`, which must have all of the current roles. Raises
     `Refused` if steps remain of which none is safe."""
-    steps = sorted(_differences(current, target), key=lambda step: step.action.value)
+    steps = differences(current, target)
     simulation = _Simulation(current, target)
     planned = []
     candidates = list(range(len(steps)))  # a heap of positions in `steps`
@@ -57,6 +57,11 @@ def plan(current: Directory, target: Directory) -> list[Step]:
     if remaining:
         raise Refused(_deadlock_text(remaining.values(), simulation))
     return planned
+
+
+def differences(current: Directory, target: Directory) -> list[Step]:
+    """Return the steps that `plan` chooses from, in the preferred order, which may be unsafe."""
+    return sorted(_differences(current, target), key=lambda step: step.action.value)
 
 
 def _differences(current: Directory, target: Directory) -> Iterator[Step]:

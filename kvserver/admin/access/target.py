@@ -1,14 +1,14 @@
-"""Decides which users and roles a cluster has after an import, and refuses dangerous results."""
+"""Decides which users and roles a cluster has after an import, and finds dangerous results."""
 
 from __future__ import annotations
 
 import shlex
 
-from kvserver.admin.access.model import ROOT, Directory, Refused
+from kvserver.admin.access.model import ROOT, Directory
 
 
 def target_of(current: Directory, listed: Directory, *, prunes: bool) -> Directory:
-    """Return `current` with the users and roles that a file has `listed`. Raises `Refused`.
+    """Return `current` with the users and roles that a file has `listed`.
 
     Pruning deletes the other users except root. It leaves a role with the name of each, and only
     empties the other roles, because a role is all that shows that a certificate may have its name.
@@ -21,20 +21,23 @@ def target_of(current: Directory, listed: Directory, *, prunes: bool) -> Directo
     users |= listed.users
     for name in current.users.keys() - users.keys():
         roles.setdefault(name, ())
+    return Directory(roles, users)
+
+
+def problems_of(current: Directory, target: Directory) -> list[str]:
+    """Return the reasons why an import must not go from `current` to `target`."""
     problems = [
         *(
             _problem_of_adding(name, current)
-            for name in sorted(users.keys() - current.users.keys())
+            for name in sorted(target.users.keys() - current.users.keys())
         ),
         *(
-            _lost_root_problem(name)
+            _lost_root_problem(name, is_listed=name in target.users)
             for name, held in sorted(current.users.items())
-            if ROOT in held and ROOT not in users.get(name, ())
+            if ROOT in held and ROOT not in target.users.get(name, ())
         ),
     ]
-    if any(problems):
-        raise Refused("\n".join(filter(None, problems)))
-    return Directory(roles, users)
+    return list(filter(None, problems))
 
 
 def _problem_of_adding(user: str, current: Directory) -> str:
@@ -52,11 +55,12 @@ def _problem_of_adding(user: str, current: Directory) -> str:
     return ""
 
 
-def _lost_root_problem(user: str) -> str:
+def _lost_root_problem(user: str, *, is_listed: bool) -> str:
     if user == ROOT:
         return "the user root must keep the role root. Add the role to the user in the file"
+    difference = "the file doesn't grant it" if is_listed else "isn't in the file"
     return (
-        f"the user {user!r} would lose the role root, which you, a backup or the console may "
-        "need. List the user with that role, or first run "
-        f"`kvctl user revoke-role {shlex.quote(user)} root`"
+        f"the user {user!r} has the role root, but {difference}. If the user shouldn't be an "
+        f"administrator, first run `kvctl user revoke-role {shlex.quote(user)} root`. If you, a "
+        "backup or the console need the user, list it with that role"
     )

@@ -8,8 +8,8 @@ from collections.abc import Container, Iterator, Sequence
 from kvserver.admin.access.cluster import apply_step, paced, read_directory
 from kvserver.admin.access.document import document_of, read_access_file, yaml_of
 from kvserver.admin.access.model import Action, Directory, Refused, Step
-from kvserver.admin.access.plan import plan
-from kvserver.admin.access.target import target_of
+from kvserver.admin.access.plan import differences, plan
+from kvserver.admin.access.target import problems_of, target_of
 from kvserver.admin.auth_status import auth_status
 from kvserver.admin.deletion_guard import objection
 from kvserver.client import CallFailed, Client
@@ -91,19 +91,23 @@ def import_auth(
     current = read_directory(client)
     with input_errors(name):
         file.check_roles(current, prunes=prune)
+    target = target_of(current, file.directory, prunes=prune)
+    problems = problems_of(current, target)
     try:
-        steps = plan(current, target_of(current, file.directory, prunes=prune))
+        steps = plan(current, target)
     except Refused as refusal:
-        if apply.exit_code:  # an administrator who was added by hand is drift too
-            write_lines(f"! {line}" for line in str(refusal).splitlines())
-        apply.check_drift(name, differs=True)
-        raise CommandFailed(f"nothing was changed: {refusal}", EXIT_BAD_INPUT) from None
+        steps = differences(current, target)
+        problems.append(str(refusal))
     affects_clients = bool(steps) and _may_need_tokens(client)
     write_lines(_preview(settings, steps, file.without_password))
     print(_counted(len(steps), "change"))
     if affects_clients:
         print(JWT_WARNING)
-    apply.check_drift(name, differs=bool(steps))
+    if apply.exit_code:  # an administrator who was added by hand is drift too
+        write_lines(f"! {problem}" for problem in problems)
+    apply.check_drift(name, differs=bool(steps or problems))
+    if problems:
+        raise CommandFailed("nothing was changed: " + "\n".join(problems), EXIT_BAD_INPUT)
     deletions = len(_users(steps, Action.DELETE_USER))
     _check_deletions(deletions, current, apply)
     deleting = f", and delete {_counted(deletions, 'user')}" if deletions else ""

@@ -26,6 +26,7 @@ users:
   checkout: [shop]
 """
 NOTHING = "roles: {}\nusers: {}\n"
+DRIFT_CHECK = ("--prune", "--dry-run", "--exit-code")
 
 
 class Cluster:
@@ -163,6 +164,27 @@ def test_role_root_is_granted_but_never_taken_away(cluster):
     assert drift.code == 1 and advice in drift.out
     cluster.kvctl(*advice.split()[1:])
     assert "- user backup" in cluster.apply(NOTHING, "--prune")
+
+
+def test_drift_check_shows_an_unlisted_administrator_and_the_other_differences(cluster):
+    cluster.apply(SHOP.replace("readwrite", "read") + "  x: [root]\n")
+    drift = cluster.imported(SHOP, *DRIFT_CHECK)
+    assert drift.code == 1
+    assert "~ role shop: readwrite under '/shop/'" in drift.out
+    assert "! the user 'x' has the role root, but isn't in the file" in drift.out
+    assert "but the file doesn't grant it" in cluster.imported(SHOP + "  x: []", *DRIFT_CHECK).out
+    assert "has the role root" not in cluster.imported(SHOP + "  x: [root]", *DRIFT_CHECK).out
+
+
+def test_drift_check_shows_differences_that_have_no_safe_order(cluster):
+    text = """
+        roles: {A: [{permission: read, key: a}], B: [{permission: read, key: b}]}
+        users: {ann: [A], bob: [B]}"""
+    cluster.apply(text)
+    swapped = text.translate(str.maketrans("AB", "BA"))
+    drift = cluster.imported(swapped, *DRIFT_CHECK)
+    assert drift.code == 1 and "+ user ann: role B" in drift.out and "! no safe order" in drift.out
+    assert "no safe order" in cluster.refusal(swapped)
 
 
 def test_user_root_is_not_created_with_an_unknown_password(cluster):
