@@ -17,15 +17,14 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from kvserver.auth.store import NoPasswordUser
-from kvserver.client import CallFailed, Client
+from kvserver.admin.access import logins
+from kvserver.client import Client
 from kvserver.client.key_ranges import bounds
-from kvserver.errors import AuthFailed
 from kvserver.machine import checks
 from kvserver.machine.certificates import read_files
 from kvserver.machine.machine import Machine
 from kvserver.machine.steps import Step
-from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.proto import auth_pb2
 from kvserver.tls.authority import is_current, issue
 from kvserver.tools.cli.arguments import CommandFailed
 
@@ -118,8 +117,7 @@ def _check_new_user(client: Client, app: Application) -> None:
 
 def _with_existing_user(client: Client, app: Application) -> Application:
     """Return `app` with `uses_password` set to how its user signs in."""
-    # The API reports whether a user has a password only in the error of a failed sign-in.
-    has_password = _sign_in_error(client, app.name, secrets.token_hex()) != NoPasswordUser.message
+    has_password = logins.has_password(client, app.name)
     if app.uses_password and not has_password:
         raise CommandFailed(
             f"the user {app.name} authenticates with a certificate: choose another name"
@@ -130,18 +128,6 @@ def _with_existing_user(client: Client, app: Application) -> Application:
             "name, or add --password"
         )
     return replace(app, uses_password=has_password)
-
-
-def _sign_in_error(client: Client, name: str, password: str) -> str:
-    """Return the message with which the cluster rejects a password, or "" if it is correct."""
-    request = rpc_pb2.AuthenticateRequest(name=name, password=password)
-    try:
-        client.read(lambda stubs: stubs.auth.Authenticate, request)
-    except CallFailed as failure:
-        if failure.message not in (NoPasswordUser.message, AuthFailed.message):
-            raise
-        return failure.message
-    return ""
 
 
 def _add_user(machine: Machine, client: Client, app: Application) -> None:
@@ -241,7 +227,7 @@ def _refuse_other_files(machine: Machine, client: Client, app: Application, is_n
     gets_new_password = is_new and app.uses_password
     if app.password_file.exists() and not gets_new_password:
         password = app.password_file.read_text(errors="replace").strip()
-        if _sign_in_error(client, app.name, password):
+        if logins.login_error(client, app.name, password):
             raise CommandFailed(
                 f"{app.directory} has a password that isn't valid for {app.name}: {OTHER_DIRECTORY}"
             )

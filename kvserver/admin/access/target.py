@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Container
 
 from kvserver.admin.access.model import ROOT, Directory
 
@@ -24,11 +25,13 @@ def target_of(current: Directory, listed: Directory, *, prunes: bool) -> Directo
     return Directory(roles, users)
 
 
-def problems_of(current: Directory, target: Directory) -> list[str]:
+def problems_of(
+    current: Directory, target: Directory, without_password: Container[str]
+) -> list[str]:
     """Return the reasons why an import must not go from `current` to `target`."""
     problems = [
         *(
-            _problem_of_adding(name, current)
+            _problem_of_adding(name, current, without_password)
             for name in sorted(target.users.keys() - current.users.keys())
         ),
         *(
@@ -40,17 +43,35 @@ def problems_of(current: Directory, target: Directory) -> list[str]:
     return list(filter(None, problems))
 
 
-def _problem_of_adding(user: str, current: Directory) -> str:
+def password_problem(user: str) -> str:
+    """Return the refusal for a user that is listed in `without_password`, but has a password."""
+    text = (
+        f"the user {user!r} is in without_password, but has a password, which an import can't "
+        "remove. Take the user off that list"
+    )
+    if user == ROOT:  # it can't be deleted
+        return text
+    name = shlex.quote(user)
+    return (
+        f"{text}, or first run `kvctl user delete {name}` and `kvctl user add {name} "
+        "--no-password`. The user then has no access until you import the file"
+    )
+
+
+def _problem_of_adding(user: str, current: Directory, without_password: Container[str]) -> str:
+    command = f"kvctl user add {shlex.quote(user)}"
+    if user in without_password:
+        command += " --no-password"
     if user == ROOT:
         return (
             "an import doesn't create the user root, because an unknown password would lock you "
-            "out. First run `kvctl user add root`"
+            f"out. First run `{command}`"
         )
     if user in current.roles:
         return (
             f"there is a role {user!r}, but no user with that name. If that user was deleted, "
             "creating it would make its old certificates work again. Choose another name, or first "
-            f"run `kvctl user add {shlex.quote(user)}`"
+            f"run `{command}`"
         )
     return ""
 

@@ -7,13 +7,12 @@ from collections.abc import Container, Iterator, Sequence
 
 from kvserver.admin.access.cluster import apply_step, paced, read_directory
 from kvserver.admin.access.document import document_of, read_access_file, yaml_of
+from kvserver.admin.access.logins import has_password, read_authentication
 from kvserver.admin.access.model import Action, Directory, Refused, Step
 from kvserver.admin.access.plan import differences, plan
-from kvserver.admin.access.target import problems_of, target_of
-from kvserver.admin.auth_status import auth_status
+from kvserver.admin.access.target import password_problem, problems_of, target_of
 from kvserver.admin.deletion_guard import objection
 from kvserver.client import CallFailed, Client
-from kvserver.errors import Code
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
     EXIT_FAILED,
@@ -45,6 +44,14 @@ from kvserver.tools.kvctl.last_use import last_use_text, read_last_uses
 JWT_WARNING = (
     "! If the cluster uses JWTs, these changes invalidate all of them. A client that doesn't "
     "authenticate again, such as one with a fixed JWT, stops working until it gets a new token."
+)
+DISABLED_WARNING = (
+    "! Authentication is disabled, so every client can read and write all keys, whatever the file "
+    "says. To enable it, run `kvctl auth enable`."
+)
+PASSWORDS_WARNING = (
+    "! without_password applies only to new users. An existing user keeps its password, which "
+    "can't be checked while authentication is disabled or a member runs etcd 3.4."
 )
 SIGNS = {
     Action.DELETE_USER: "-",
@@ -92,20 +99,28 @@ def import_auth(
     with input_errors(name):
         file.check_roles(current, prunes=prune)
     target = target_of(current, file.directory, prunes=prune)
-    problems = problems_of(current, target)
+    problems = problems_of(current, target, file.without_password)
+    authentication = read_authentication(client)
+    warnings = [] if authentication.is_enabled else [DISABLED_WARNING]
+    existing = sorted(file.without_password & current.users.keys())
+    if authentication.can_check_passwords:
+        problems += [password_problem(user) for user in existing if has_password(client, user)]
+    elif existing:
+        warnings.append(PASSWORDS_WARNING)
     try:
         steps = plan(current, target)
     except Refused as refusal:
         steps = differences(current, target)
         problems.append(str(refusal))
-    affects_clients = bool(steps) and _may_need_tokens(client)
+    affects_clients = bool(steps) and authentication.is_enabled
+    if affects_clients:
+        warnings.append(JWT_WARNING)
     write_lines(_preview(settings, steps, file.without_password))
     print(_counted(len(steps), "change"))
-    if affects_clients:
-        print(JWT_WARNING)
+    write_lines(warnings)
     if apply.exit_code:  # an administrator who was added by hand is drift too
         write_lines(f"! {problem}" for problem in problems)
-    apply.check_drift(name, differs=bool(steps or problems))
+    apply.check_drift(name, differs=bool(steps or problems) or not authentication.is_enabled)
     if problems:
         raise CommandFailed("nothing was changed: " + "\n".join(problems), EXIT_BAD_INPUT)
     deletions = len(_users(steps, Action.DELETE_USER))
@@ -120,16 +135,6 @@ def import_auth(
             "import again"
         )
     _write(client, steps, file.without_password, pauses=affects_clients)
-
-
-def _may_need_tokens(client: Client) -> bool:
-    """Whether authentication is enabled, or the cluster is too old to say so."""
-    try:
-        return auth_status(client).enabled
-    except CallFailed as failure:
-        if failure.code is not Code.UNIMPLEMENTED:
-            raise
-        return True
 
 
 def _preview(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -36,6 +37,16 @@ class Cluster:
         self.member = member
         self.path = path
 
+    @property
+    def is_3_4(self):
+        with self.client() as client:
+            return client.status().version.startswith("3.4.")
+
+    def follow(self, advice):
+        """Run the commands that a message quotes."""
+        for command in re.findall("`kvctl (.*?)`", advice):
+            assert self.kvctl(*shlex.split(command)).code == 0, command
+
     def client(self, user="root", password="pw"):
         return Client(self.member.client_url, user=user, password=password, timeout_seconds=60)
 
@@ -67,7 +78,7 @@ class Cluster:
         return yaml.safe_load(self.kvctl("auth", "export").out)
 
 
-@pytest.fixture(scope="module", params=kinds())
+@pytest.fixture(scope="module", params=kinds("3.4", "3.5"))
 def member(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("auth")
     with running_cluster(request.param, directory, flags=[FAST_HASHES]) as [member]:
@@ -124,9 +135,41 @@ def test_new_users_have_an_unknown_password_or_none(cluster):
     out = cluster.apply("roles: {}\nusers: {ann: [], app: []}\nwithout_password: [app]")
     assert "+ user app (without a password)" in out
     assert "passwd ann" in out and "passwd app" not in out
-    for user, message in [("ann", "invalid user ID or password"), ("app", "no password user")]:
+    wrong = "invalid user ID or password"
+    for user, message in [("ann", wrong), ("app", wrong if cluster.is_3_4 else "no password user")]:
         with cluster.client(user, user) as client, pytest.raises(CallFailed, match=message):
             client.get("key")
+
+
+def test_existing_password_of_a_user_in_without_password_is_reported(cluster):
+    cluster.apply(SHOP)
+    text = SHOP + "without_password: [checkout]"
+    if cluster.is_3_4:
+        assert auth_files.PASSWORDS_WARNING in cluster.apply(text)
+        return
+    drift = cluster.imported(text, *DRIFT_CHECK)
+    assert drift.code == 1 and "'checkout' is in without_password, but has a password" in drift.out
+    cluster.follow(cluster.refusal(text))
+    assert "+ user checkout: role shop" in cluster.apply(text)
+    assert cluster.apply(text) == "0 changes\n"
+
+
+def test_advice_for_a_used_name_keeps_the_user_without_a_password(cluster):
+    cluster.apply(SHOP)
+    text = SHOP + "  shop: []\nwithout_password: [shop]"
+    cluster.follow(cluster.refusal(text))
+    assert cluster.imported(text, *DRIFT_CHECK).code == 0
+
+
+def test_disabled_authentication_is_reported_and_is_drift(cluster):
+    assert auth_files.DISABLED_WARNING not in cluster.apply(SHOP)
+    assert cluster.imported(SHOP, *DRIFT_CHECK).code == 0
+    cluster.kvctl("auth", "disable")
+    drift = cluster.imported(SHOP, *DRIFT_CHECK)
+    assert (drift.code, drift.out) == (1, f"0 changes\n{auth_files.DISABLED_WARNING}\n")
+    out = cluster.apply(SHOP + "  ann: []\nwithout_password: [checkout]")
+    assert auth_files.DISABLED_WARNING in out and auth_files.PASSWORDS_WARNING in out
+    assert "1 change applied" in out
 
 
 def test_only_listed_users_and_roles_change_without_prune(cluster):
@@ -193,7 +236,7 @@ def test_user_root_is_not_created_with_an_unknown_password(cluster):
     cluster.kvctl("user", "delete", "root")
     assert "kvctl user add root" in cluster.refusal(text)
     cluster.kvctl("user", "add", "root:pw")
-    assert cluster.apply(text) == "+ user root: role root\n1 change\n1 change applied\n"
+    assert cluster.apply(text).startswith("+ user root: role root\n1 change\n")
 
 
 @pytest.mark.parametrize("name", ["shop", "carol"], ids=["with its own role", "without"])
