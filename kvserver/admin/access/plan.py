@@ -59,6 +59,11 @@ def plan(current: Directory, target: Directory) -> list[Step]:
     return planned
 
 
+def revokes_reading(current: Directory, target: Directory) -> bool:
+    """Whether any user may read a key in `current`, but not in `target`."""
+    return _Simulation(current, target).will_revoke_reading()
+
+
 def differences(current: Directory, target: Directory) -> list[Step]:
     """Return the steps that `plan` chooses from, in the preferred order, which may be unsafe."""
     return sorted(_differences(current, target), key=lambda step: step.action.value)
@@ -122,6 +127,7 @@ class _AccessBits:
         ranges = [KeyRange.of(*one.bounds) for one in permissions]
         bounds = sorted({bound for keys in ranges for bound in (keys.start, keys.end)})
         self._segments = {bound: number for number, bound in enumerate(bounds)}
+        self.all_reads = (1 << len(bounds)) - 1
 
     def of(self, permissions: Iterable[Permission]) -> int:
         return reduce(or_, map(self._of_one, permissions), 0)
@@ -159,6 +165,12 @@ class _Simulation:
     def _access_by_role(self, directory: Directory) -> defaultdict[str, int]:
         access = {role: self._bits.of(held) for role, held in directory.roles.items()}
         return defaultdict(int, access | {ROOT: EVERYTHING})
+
+    def will_revoke_reading(self) -> bool:
+        return any(
+            self._access(roles, {}) & ~self._final_access.get(user, 0) & self._bits.all_reads
+            for user, roles in self._roles_of.items()
+        )
 
     def is_needless(self, step: Step) -> bool:
         """Whether the step would revoke a permission that a grant has already replaced."""

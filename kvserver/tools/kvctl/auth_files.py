@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from functools import cache
 
 from kvserver.admin.access.cluster import apply_step, paced, read_directory
 from kvserver.admin.access.document import document_of, read_access_file, yaml_of
 from kvserver.admin.access.logins import has_password, read_authentication
 from kvserver.admin.access.model import Action, Directory, Refused, Step
-from kvserver.admin.access.plan import differences, plan
+from kvserver.admin.access.plan import differences, plan, revokes_reading
 from kvserver.admin.access.target import password_problem, problems_of, target_of
 from kvserver.admin.deletion_guard import objection
 from kvserver.client import CallFailed, Client
+from kvserver.errors import Code
+from kvserver.proto import clients_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
     EXIT_FAILED,
@@ -52,6 +55,10 @@ DISABLED_WARNING = (
 PASSWORDS_WARNING = (
     "! without_password applies only to new users. An existing user keeps its password, which "
     "can't be checked while authentication is disabled or a member runs etcd 3.4."
+)
+WATCHES_WARNING = (
+    "! On members that run etcd, open watches keep receiving values after their user has lost "
+    "access. To end these watches, restart those members one at a time after the import."
 )
 SIGNS = {
     Action.DELETE_USER: "-",
@@ -115,7 +122,10 @@ def import_auth(
     affects_clients = bool(steps) and authentication.is_enabled
     if affects_clients:
         warnings.append(JWT_WARNING)
-    write_lines(_preview(settings, steps, file.without_password))
+    members = cache(lambda: connect_to_all_members(settings))
+    if affects_clients and revokes_reading(current, target) and _any_runs_etcd(members()):
+        warnings.append(WATCHES_WARNING)
+    write_lines(_preview(members, steps, file.without_password))
     print(_counted(len(steps), "change"))
     write_lines(warnings)
     if apply.exit_code:  # an administrator who was added by hand is drift too
@@ -137,8 +147,15 @@ def import_auth(
     _write(client, steps, file.without_password, pauses=affects_clients)
 
 
+def _any_runs_etcd(members: Connection) -> bool:
+    """Whether a member lacks Keydeck's Clients service. The address keeps the responses short."""
+    request = clients_pb2.ClientsRequest(address="none")
+    results = members.fan_out(lambda stubs: stubs.clients.List, request)
+    return any(one.failure and one.failure.code is Code.UNIMPLEMENTED for one in results)
+
+
 def _preview(
-    settings: CtlSettings, steps: Sequence[Step], without_password: Container[str]
+    members: Callable[[], Connection], steps: Sequence[Step], without_password: Container[str]
 ) -> Iterator[str]:
     notes = {
         user: " (without a password)"
@@ -146,7 +163,7 @@ def _preview(
         if user in without_password
     }
     if deleted := _users(steps, Action.DELETE_USER):
-        uses = read_last_uses(connect_to_all_members(settings))
+        uses = read_last_uses(members())
         notes |= {user: f" (last use: {last_use_text(uses.of(user))})" for user in deleted}
     for step in steps:
         if step.permission:

@@ -15,8 +15,8 @@ from kvserver.client import CallFailed, Client
 from kvserver.errors import Code
 from kvserver.tools.kvctl import auth_files
 from tests.support.access.clusters import FAST_HASHES, AuthAdmin
-from tests.support.members.clusters import running_cluster
-from tests.support.members.servers import kinds
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import ETCD, KEYDECK, kinds, program
 from tests.tools.cli.calling import call
 
 SHOP = """\
@@ -187,6 +187,33 @@ def test_prune_deletes_users_but_keeps_root_and_empty_roles(cluster):
     assert cluster.exported()["users"] == {"root": ["root"]}
     assert cluster.exported()["roles"]["shop"] == []
     assert cluster.imported(NOTHING, "--prune", "--dry-run", "--exit-code").code == 0
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "ends_reading"),
+    [
+        ("  checkout: [shop]", "  other: []", True),
+        ("[shop]", "[]", True),
+        ("readwrite", "write", True),
+        ("/shop/", "/shop/a/", True),
+        ("readwrite", "read", False),
+        ("/shop/", "/", False),
+    ],
+)
+def test_lost_read_access_warns_of_open_watches_only_on_etcd(cluster, old, new, ends_reading):
+    cluster.apply(SHOP)
+    out = cluster.apply(SHOP.replace(old, new), "--prune")
+    assert (auth_files.WATCHES_WARNING in out) == (ends_reading and not cluster.member.is_keydeck)
+
+
+@pytest.mark.integration
+def test_etcd_member_that_is_not_an_endpoint_causes_the_warning_of_open_watches(tmp_path):
+    with cluster_of(tmp_path, program(KEYDECK), program(ETCD), flags=[FAST_HASHES]) as mixed:
+        cluster = Cluster(mixed.members[0].process, tmp_path / "access.yaml")
+        with cluster.member.client() as client:
+            AuthAdmin(client).enable("pw")
+        cluster.apply(SHOP)
+        assert auth_files.WATCHES_WARNING in cluster.apply(NOTHING, "--prune")
 
 
 def test_deleting_most_users_needs_their_exact_number(cluster):
