@@ -8,10 +8,8 @@ from functools import cache
 
 from kvserver.admin.access.cluster import apply_step, paced, read_directory
 from kvserver.admin.access.document import document_of, read_access_file, yaml_of
-from kvserver.admin.access.logins import has_password, read_authentication
-from kvserver.admin.access.model import Action, Directory, Refused, Step
-from kvserver.admin.access.plan import differences, plan, revokes_reading
-from kvserver.admin.access.target import password_problem, problems_of, target_of
+from kvserver.admin.access.model import Action, Directory, Step
+from kvserver.admin.access.review import Review, review_file
 from kvserver.admin.deletion_guard import objection
 from kvserver.client import CallFailed, Client
 from kvserver.errors import Code
@@ -105,34 +103,17 @@ def import_auth(
     current = read_directory(client)
     with input_errors(name):
         file.check_roles(current, prunes=prune)
-    target = target_of(current, file.directory, prunes=prune)
-    problems = problems_of(current, target, file.without_password)
-    authentication = read_authentication(client)
-    warnings = [] if authentication.is_enabled else [DISABLED_WARNING]
-    existing = sorted(file.without_password & current.users.keys())
-    if authentication.can_check_passwords:
-        problems += [password_problem(user) for user in existing if has_password(client, user)]
-    elif existing:
-        warnings.append(PASSWORDS_WARNING)
-    try:
-        steps = plan(current, target)
-    except Refused as refusal:
-        steps = differences(current, target)
-        problems.append(str(refusal))
-    affects_clients = bool(steps) and authentication.is_enabled
-    if affects_clients:
-        warnings.append(JWT_WARNING)
+    review = review_file(client, current, file, prunes=prune)
+    steps = review.steps
     members = cache(lambda: connect_to_all_members(settings))
-    if affects_clients and revokes_reading(current, target) and _any_runs_etcd(members()):
-        warnings.append(WATCHES_WARNING)
     write_lines(_preview(members, steps, file.without_password))
     print(_counted(len(steps), "change"))
-    write_lines(warnings)
+    write_lines(_warnings(members, review))
     if apply.exit_code:  # an administrator who was added by hand is drift too
-        write_lines(f"! {problem}" for problem in problems)
-    apply.check_drift(name, differs=bool(steps or problems) or not authentication.is_enabled)
-    if problems:
-        raise CommandFailed("nothing was changed: " + "\n".join(problems), EXIT_BAD_INPUT)
+        write_lines(f"! {problem}" for problem in review.problems)
+    apply.check_drift(name, differs=review.is_drift)
+    if review.problems:
+        raise CommandFailed("nothing was changed: " + "\n".join(review.problems), EXIT_BAD_INPUT)
     deletions = len(_users(steps, Action.DELETE_USER))
     _check_deletions(deletions, current, apply)
     deleting = f", and delete {_counted(deletions, 'user')}" if deletions else ""
@@ -144,7 +125,18 @@ def import_auth(
             "nothing was changed, because users or roles have changed since the preview. Run the "
             "import again"
         )
-    _write(client, steps, file.without_password, pauses=affects_clients)
+    _write(client, steps, file.without_password, pauses=review.affects_clients)
+
+
+def _warnings(members: Callable[[], Connection], review: Review) -> Iterator[str]:
+    if not review.is_auth_enabled:
+        yield DISABLED_WARNING
+    if review.has_unchecked_passwords:
+        yield PASSWORDS_WARNING
+    if review.affects_clients:
+        yield JWT_WARNING
+        if review.revokes_reading and _any_runs_etcd(members()):
+            yield WATCHES_WARNING
 
 
 def _any_runs_etcd(members: Connection) -> bool:
@@ -209,8 +201,8 @@ def _write(
         reason = failure_text(failure)
         if failure.is_outcome_unknown:
             uncertain = steps[done : done + 1]
-        if _users(uncertain, Action.DELETE_USER):
-            reason += ". If that user was deleted, subtract 1 from --expect-deletions below"
+        for user in _users(uncertain, Action.DELETE_USER):
+            reason += f". If {user!r} was deleted, subtract 1 from --expect-deletions below"
         raise _stopped(steps, done, reason, EXIT_FAILED) from None
     finally:  # a repeated import wouldn't know that these users are new
         for user in _users([*steps[:done], *uncertain], Action.ADD_USER):
