@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from typing import NamedTuple
 
 from kvserver.admin.auth_status import auth_status
 from kvserver.client import CallFailed, Client
@@ -13,21 +12,14 @@ from kvserver.proto import rpc_pb2
 NO_PASSWORD = "auth: authentication failed, password was given for no password user"
 
 
-class Authentication(NamedTuple):
-    is_enabled: bool
-    can_check_passwords: bool
-    """Whether `has_password` works."""
-
-
-def read_authentication(client: Client) -> Authentication:
-    """Raises `CallFailed`."""
+def is_auth_enabled(client: Client) -> bool:
+    """Whether authentication is enabled. Raises `CallFailed`."""
     try:
-        is_enabled = auth_status(client).enabled
+        return auth_status(client).enabled
     except CallFailed as failure:
         if failure.code is not Code.UNIMPLEMENTED:
             raise
-        return Authentication(_checks_logins(client), can_check_passwords=False)  # etcd 3.4
-    return Authentication(is_enabled, can_check_passwords=is_enabled)
+    return _checks_logins(client)  # etcd 3.4
 
 
 def _checks_logins(client: Client) -> bool:
@@ -41,8 +33,8 @@ def _checks_logins(client: Client) -> bool:
 
 
 def has_password(client: Client, user: str) -> bool:
-    """Whether an existing user has a password. Needs authentication to be enabled, and etcd 3.5 or
-    later. Raises `CallFailed`."""
+    """Whether an existing user has a password. Needs authentication to be enabled. Raises
+    `CallFailed`."""
     return login_error(client, user, secrets.token_hex()) != NO_PASSWORD
 
 

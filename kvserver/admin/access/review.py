@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvserver.admin.access.document import AccessFile
-from kvserver.admin.access.logins import has_password, read_authentication
+from kvserver.admin.access.logins import has_password, is_auth_enabled
 from kvserver.admin.access.model import Directory, Refused, Step
 from kvserver.admin.access.plan import differences, plan, revokes_reading
 from kvserver.admin.access.target import password_problem, problems_of, target_of
@@ -36,9 +36,9 @@ def review_file(client: Client, current: Directory, file: AccessFile, *, prunes:
     """Compare `file` with the cluster, which has `current`. Raises `CallFailed`."""
     target = target_of(current, file.directory, prunes=prunes)
     problems = problems_of(current, target, file.without_password)
-    authentication = read_authentication(client)
+    is_enabled = is_auth_enabled(client)
     existing = sorted(file.without_password & current.users.keys())
-    if authentication.can_check_passwords:
+    if is_enabled:
         problems += [password_problem(user) for user in existing if has_password(client, user)]
     try:
         steps = plan(current, target)
@@ -48,7 +48,7 @@ def review_file(client: Client, current: Directory, file: AccessFile, *, prunes:
     return Review(
         steps,
         problems,
-        is_auth_enabled=authentication.is_enabled,
-        has_unchecked_passwords=bool(existing) and not authentication.can_check_passwords,
+        is_auth_enabled=is_enabled,
+        has_unchecked_passwords=bool(existing) and not is_enabled,
         revokes_reading=revokes_reading(current, target),
     )

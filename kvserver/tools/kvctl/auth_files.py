@@ -52,7 +52,7 @@ DISABLED_WARNING = (
 )
 PASSWORDS_WARNING = (
     "! without_password applies only to new users. An existing user keeps its password, which "
-    "can't be checked while authentication is disabled or a member runs etcd 3.4."
+    "can't be checked while authentication is disabled."
 )
 WATCHES_WARNING = (
     "! On members that run etcd, open watches keep receiving values after their user has lost "
@@ -107,7 +107,7 @@ def import_auth(
     steps = review.steps
     members = cache(lambda: connect_to_all_members(settings))
     write_lines(_preview(members, steps, file.without_password))
-    print(_counted(len(steps), "change"))
+    write_lines([_counted(len(steps), "change")])
     write_lines(_warnings(members, review))
     if apply.exit_code:  # an administrator who was added by hand is drift too
         write_lines(f"! {problem}" for problem in review.problems)

@@ -37,11 +37,6 @@ class Cluster:
         self.member = member
         self.path = path
 
-    @property
-    def is_3_4(self):
-        with self.client() as client:
-            return client.status().version.startswith("3.4.")
-
     def follow(self, advice):
         """Run the commands that a message quotes."""
         for command in re.findall("`kvctl (.*?)`", advice):
@@ -135,8 +130,7 @@ def test_new_users_have_an_unknown_password_or_none(cluster):
     out = cluster.apply("roles: {}\nusers: {ann: [], app: []}\nwithout_password: [app]")
     assert "+ user app (without a password)" in out
     assert "passwd ann" in out and "passwd app" not in out
-    wrong = "invalid user ID or password"
-    for user, message in [("ann", wrong), ("app", wrong if cluster.is_3_4 else "no password user")]:
+    for user, message in [("ann", "invalid user ID or password"), ("app", "no password user")]:
         with cluster.client(user, user) as client, pytest.raises(CallFailed, match=message):
             client.get("key")
 
@@ -144,9 +138,6 @@ def test_new_users_have_an_unknown_password_or_none(cluster):
 def test_existing_password_of_a_user_in_without_password_is_reported(cluster):
     cluster.apply(SHOP)
     text = SHOP + "without_password: [checkout]"
-    if cluster.is_3_4:
-        assert auth_files.PASSWORDS_WARNING in cluster.apply(text)
-        return
     drift = cluster.imported(text, *DRIFT_CHECK)
     assert drift.code == 1 and "'checkout' is in without_password, but has a password" in drift.out
     cluster.follow(cluster.refusal(text))
