@@ -16,9 +16,13 @@ from tests.fuzz.choices import Choices
 NAMES = (
     *("password", "DB_PASSWORD", "dbPass", "api_key", "apiKey", "API-KEY", "client_secret"),
     *("token", "github.token", "passphrase", "PWD", "private_key", "Authorization", "signingKey"),
+    *("password2", "license_key", "AccountKey", "Cookie"),
 )
 COLLECTIONS = ("secrets", "api_keys", "tokens", "api_tokens", "dbPasswords", "credentials")
-ORDINARY_NAMES = ("host", "token_ttl", "secretName", "bypass", "author", "public_key", "key_file")
+ORDINARY_NAMES = (
+    *("host", "token_ttl", "secretName", "bypass", "author", "public_key", "key_file"),
+    *("password_file", "cache_key", "tokenUrl", "cookie_name"),
+)
 SECRET_STARTS = ("", "", "", "x/", "p@", "a=", "é")
 SECRET_MIDDLES = ("", "", "", " ", ", ", ";", "$", "%", "=", ":", "}", "]")
 
@@ -65,6 +69,14 @@ YAML = (
     "user_data: ENCODED",
     "user_data: !!binary |\n  WRAPPED",
     "auth: LOGIN",
+    "password_prod: X",
+    "TOKEN_GITHUB: WORD-1a",
+    "MAILGUN_KEY: key-WORD-1a",
+    "users:\n- al:$apr1$salt$WORD",
+    'args: ["--NAME", "X"]',
+    "args:\n- --NAME\n- WORD",
+    "command: shop --NAME WORD --verbose",
+    "url: postgres://app:WORD/WORD@db/shop",
 )
 ODD_YAML = (
     "a: !Join [a, b]",

@@ -10,12 +10,13 @@ import json
 import re
 from collections.abc import Iterator
 from functools import cache
+from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 import yaml
 
 from kvserver.admin.values import secret_names, work
-from kvserver.admin.values.secret_names import COLLECTION
+from kvserver.admin.values.secret_names import COLLECTION, WEAK_WORDS
 from kvserver.admin.values.value_check import (
     BYTE_ORDER_MARK,
     YAML_DEPTH_MAX,
@@ -184,9 +185,19 @@ def _find_secrets(roots: list[Node]) -> tuple[set[int], set[str]]:
         elif isinstance(node, Mapping):
             pending += fields.children(node, word)
         else:
-            word = word if word in (b"", b"auth") else COLLECTION
+            word = word if word in WEAK_WORDS else COLLECTION
+            pending += _option_values(node)
             pending += [(item, word) for item in node if word or not isinstance(item, Scalar)]
     return secrets, fields.plain_names
+
+
+def _option_values(items: list[Node]) -> Iterator[tuple[Node, bytes]]:
+    """Yield each value in a command such as ["--password", "hunter2"], with its option's word."""
+    for option, value in pairwise(items):
+        if isinstance(option, Scalar) and option.value.startswith("-"):
+            is_value = isinstance(value, Scalar) and not value.value.startswith("--")
+            if is_value and secret_names.OPTION.fullmatch(option.value.encode(errors="replace")):
+                yield value, _word_of(option.value)
 
 
 class _Fields:
@@ -212,6 +223,9 @@ class _Fields:
                 self.plain_names.add(name.value)
             is_inherited = inherited and (name.value != "name" or word == _DATA)
             item_word = inherited if is_inherited else self._word_of(name.value)
+            if word not in WEAK_WORDS and not inherited:  # as in `password: {prod: hunter2}`
+                member = secret_names.qualified(word, f"/{name.value}".encode(errors="replace"))
+                item_word = secret_names.stronger(item_word, member)
             if item_word or not isinstance(item, Scalar):
                 yield item, item_word
         yield from self._secrets_by_relation(mapping, word)
@@ -222,12 +236,12 @@ class _Fields:
         is_manifest = False
         for name, item in related:
             if isinstance(item, Scalar) and name in ("name", "key"):
-                word = word or self._word_of(item.value)
+                word = secret_names.stronger(word, self._word_of(item.value))
             elif isinstance(item, Scalar) and name == "kind" and item.value == "Secret":
                 is_manifest = True
         for name, item in related:
             if name == "value" and word:
-                yield item, word if isinstance(item, Scalar) or word == b"auth" else COLLECTION
+                yield item, word if isinstance(item, Scalar) or word in WEAK_WORDS else COLLECTION
             elif name.endswith("data") and is_manifest:
                 yield item, _DATA
 

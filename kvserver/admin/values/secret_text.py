@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 
 from kvserver.admin.values import secret_names, work
-from kvserver.admin.values.secret_names import COLLECTION, WORD
+from kvserver.admin.values.secret_names import COLLECTION, WEAK_WORDS, WORD
 
 Span = tuple[int, int]
 """The start and the end of a secret in a text."""
@@ -25,20 +25,31 @@ LINE_START_BYTES_MAX = 300
 DIRECTIVES_MAX = 50
 """How many lines of a template's directives may separate two lines of a block."""
 
-TOKEN_STARTS = (
+_HASH_STARTS = b"$apr1$ $2a$ $2b$ $2y$ $5$ $6$ $y$ $argon2 {SHA} {SSHA}".split()
+TOKEN_STARTS = _HASH_STARTS + (
     b"eyJhbGci|ghp_|gho_|ghu_|ghs_|ghr_|github_pat_|glpat-|xoxa-|xoxb-|xoxp-|xoxs-|sk_live_"
-    b"|rk_live_|hvs.|AKIA|Bearer "
+    b"|rk_live_|hvs.|AKIA|Bearer |hooks.slack.com/"
 ).split(b"|")
 _TOKEN_START = re.compile(b"|".join(map(re.escape, TOKEN_STARTS)))
 _TOKEN = re.compile(
-    rb"(?P<secret>(?:%b)(?!(?<=AKIA)\w{0,15}[a-z+/\r\n=])[\w.+/=-]{16,}+)" % _TOKEN_START.pattern
+    rb"(?P<secret>(?:%b)(?:(?:(?<=[$}])|(?<=argon2))[\w.+/=$,]{12,}+"
+    rb"|(?!(?<=AKIA)\w{0,15}[a-z+/\r\n=])[\w.+/=-]{16,}+))" % _TOKEN_START.pattern
 )
-"""The ID of an AWS key has only capitals and digits, unlike base64 that has AKIA by chance."""
+"""Matches a password hash or a token. The ID of an AWS key has only capitals and digits, unlike
+base64 that has AKIA by chance."""
 _PRIVATE_KEY = re.compile(
     rb"-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----\s{0,80}+"
     rb"""(?P<secret>(?:[^"'\s-]++|(?!\s{0,80}+-----)[\s-])+)"""
 )
-URL_PASSWORD = re.compile(rb"""://[^\s:/@"]{0,200}+:(?P<secret>[^\s/"]{1,300})(?=@)""")
+URL_PASSWORD = re.compile(
+    rb"""://(?P<user>[^\s:/@"]{0,200}+:)?
+        (?P<secret>(?(user)(?:[^\s/"]{1,300} | (?!\d++[/,?]|[\w:]{0,40}+\])[^\s"@]{1,300}+)
+                          |(?:(?<=http://)|(?<=https://))(?=[A-Za-z_-]{0,200}+\d)[\w-]{12,200}+))
+        (?(user)(?=@)|(?=:?@))""",
+    re.VERBOSE,
+)
+"""Matches the password in a URL, or a token that replaces the user. A password may contain a slash,
+unless it begins like a port or like the rest of an IPv6 address."""
 _ADDRESS_PASSWORD = re.compile(
     rb"""(?<![\w./:@-])(?!(?:e?mail|mailto|sips?|xmpp|acct|npm|group|serviceAccount):)
         [\w.-]{1,100}+:(?!//|\d*+/(?![^\s"@]{0,100}+@(?:tcp[46]?|unix)\())
@@ -50,11 +61,12 @@ _ADDRESS_PASSWORD = re.compile(
 have the same form and are excluded."""
 
 _NAME = re.compile(
-    rb"""(?P<name>%b (?:[.\[][\w.-]{1,100}+(?:(?<=\d)\])?)?) (?P<quote>\\?["'])?
+    rb"""(?P<name>%b (?:[\w.\[-][\w.-]{0,100}+(?:(?<=\d)\])?)?) (?P<quote>\\?["'])?
         (?:(?:(?:\s{1,80}+(?:\#|type:)[^\n:=]{0,200}+){0,5} [,\s]{1,80}+   # name: TOKEN, value: x
               | </\w{1,9}>\s{0,80}+<) \\?["']?value\\?["']?)?
         (?P<separator> [ \t]{0,80}+ (?: := | => | :(?!:) | =(?!=(?![^\s"'<])) ) [ \t]{0,80}+
-                     | (?>(?:\ [\w:-]{1,40}+="[^"<>]{0,200}+"){0,9})> | \] | [ \t]{1,80}+ )"""
+                     | (?>(?:\ [\w:-]{1,40}+="[^"<>]{0,200}+"){0,9})> | \] | [ \t]{1,80}+
+                     | (?P<next_item> `?,\s{0,80}+ | \r?\n[ ]{0,80}+-[ ] ) )"""
     % WORD,
     re.IGNORECASE | re.VERBOSE,
 )
@@ -94,10 +106,10 @@ _HERE_DOCUMENT = re.compile(
 )
 _ELEMENT_TEXT = re.compile(rb"(?>(?:<!\[CDATA\[.*?(?:\]\]>|\Z)|[^<]++)*)", re.DOTALL)
 _DIRECTIVE_VALUE = re.compile(
-    rb"""(?:(?P<quote>["'])(?P<quoted>(?>(?:\\.|(?!(?P=quote)).){1,4000}))(?P=quote)
+    rb"""(?:(?P<quote>["'`])(?P<quoted>(?>(?:\\.|(?!(?P=quote)).){1,4000}))(?P=quote)
           | (?P<word>[^\s"';{$][^\s;]{0,4000}+))
         (?:(?P<semicolon>(?:\ always)?;(?(word)(?=[ \t]*+(?:[#}\r\n]|\Z))))
-          | [ \t]*+(?=[\r\n]|\Z))""",
+          | [ \t]*+(?P<line_end>(?=[\r\n]|\Z))?)""",
     re.VERBOSE,
 )
 _LINE = re.compile(rb"(?:[^\r\n\\]++|(?<!\S )\\\r?\n|(?<=[=:] )\\\r?\n|\\)*")
@@ -154,13 +166,17 @@ def _values_after(text: bytes, match: re.Match[bytes]) -> Iterator[Span]:
     word = secret_names.word_of(before + match["name"], len(before))
     is_collection = secret_names.is_collection(word)
     is_address = separator == b":" and not match["quote"] and text[start : start + 1].strip()
-    if not word or (is_address and (word == b"auth" or b"." in match["name"])):
+    if not word or (is_address and (word in WEAK_WORDS or b"." in match["name"])):
         return
     is_in_string = before.count(b'"') % 2 and b'"' not in match[0]
     if is_in_string and text.startswith(b'"', start) and _is_boundary(text, start + 1):
         return  # as in `prompt = "Password: "`
-    if separator == b"]":
-        if is_collection and before.lstrip().startswith(b"["):
+    is_option = _is_option(before) and not text.startswith((b"--", b'"--', b"'--"), start)
+    if match["next_item"]:
+        if separator.startswith(b"`") or is_option:  # Header(`X-Api-Key`, `x`) in Traefik
+            yield from _argument(text, start, word)
+    elif separator == b"]":
+        if (is_collection or word == b"digestauth") and before.lstrip().startswith(b"["):
             yield from _section_values(text, start)
     elif separator == b">" or separator.endswith(b'">'):
         yield from _element_content(text, match, word, before)
@@ -168,6 +184,8 @@ def _values_after(text: bytes, match: re.Match[bytes]) -> Iterator[Span]:
         yield from _value(text, start, word, is_parameter=separator == b"=")
     elif is_collection and text.startswith(b"{", start) and b" " not in before.lstrip():
         yield from _value(text, start, word)  # `secrets {`, but not `location /secrets {`
+    elif is_option:
+        yield from _argument(text, start, word)
     elif not before.endswith(b"/"):
         yield from _directive_value(text, match, word, before)
 
@@ -185,7 +203,7 @@ def _value(text: bytes, start: int, word: bytes, *, is_parameter: bool = False) 
     short = _SHORT_VALUE.match(text, start)
     if short and not secret_names.is_secret(word, short["value"]):
         return
-    if word == b"auth" and not text[start : start + 1].strip(b"\r\n{"):
+    if word in WEAK_WORDS and not text[start : start + 1].strip(b"\r\n{"):
         return
     if word in (b"secret", b"authorization") and _REFERENCE.match(text, start):
         return
@@ -254,6 +272,20 @@ def _block_end(text: bytes, start: int, end: int) -> int:
     return end
 
 
+def _is_option(before: bytes) -> bool:
+    """Whether the word that follows `before` is part of an option such as `--db-password`."""
+    _, dashes, rest = before.rpartition(b"--")
+    return bool(secret_names.OPTION.fullmatch(dashes + rest))
+
+
+def _argument(text: bytes, start: int, word: bytes) -> Iterator[Span]:
+    """Yield the word or the quoted string at `start`, unless it is an ordinary setting."""
+    if value := _DIRECTIVE_VALUE.match(text, start):
+        group = "quoted" if value["quote"] else "word"
+        if secret_names.is_secret(word, value[group]):
+            yield value.span(group)
+
+
 def _directive_value(
     text: bytes, name: re.Match[bytes], word: bytes, before: bytes
 ) -> Iterator[Span]:
@@ -262,10 +294,13 @@ def _directive_value(
     if not value or (word == b"pass" and not before.endswith(b"auth_")):  # such as `proxy_pass`
         return
     has_more_lines = len(before) < name.start() or value.end() < len(text)
-    is_whole_line = has_more_lines and b" " not in before.lstrip() and name["name"].islower()
-    group = "quoted" if value["quote"] else "word"
-    if (value["semicolon"] or is_whole_line) and secret_names.is_secret(word, value[group]):
-        yield value.span(group)
+    begins_line = has_more_lines and b" " not in before.lstrip() and name["name"].islower()
+    if value["semicolon"] or (begins_line and value["line_end"] is not None):
+        yield from _argument(text, name.end(), word)
+    elif begins_line and before.isspace() and word in (b"credentials", b"secret"):
+        second = _DIRECTIVE_VALUE.match(text, value.end())  # `credentials USER x` in a Corefile
+        if second and second["line_end"] is not None:
+            yield from _argument(text, value.end(), word)
 
 
 def _element_content(

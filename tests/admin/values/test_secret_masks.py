@@ -68,6 +68,26 @@ def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int
         "- name: DB_PASSWORD\n  # of the shop\n  value: «hunter2»\n{{- end }}\n",
         "tokens: «a»\nauth: basic\n{{- end }}\n",
         "A=1\nCONFIG=base64:«cGFzc3dvcmQ9aHVudGVyMg==»\nB=2\n",
+        "password_prod=«change me»\nTOKEN_GITHUB=«hunter2»\npassword2=«1»\npassword_file=db\n",
+        "OPENAI_KEY=«q7Zr2mXc41Lp»\njwt_key=«changeme»\nDB_PW=«a»\nmy_key=value1\n",
+        "AccountName=shop;AccountKey=«q7Zr2mXc==»;EndpointSuffix=core.windows.net",
+        "GET / HTTP/1.1\nCookie: «session=a; theme=b»\nAccept: */*\n",
+        "al:«$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/»\nbo:«{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=»\n",
+        "al:«$2y$05$c4WoMPo3SXsafkva.HHa6uXQZWr7oboPiC2bT/r7q1BB8I2s0BRqC»",
+        "«$argon2id$v=19$m=65536,t=3,p=4$c2FsdA$q7Zr2mXc»",
+        "digestAuth:\n  realm: shop\n  users:\n  - «al:shop:a2688e031edb4be6»\n",
+        '[http.middlewares.a.digestAuth]\nusers = «["al:shop:a2688e03"]»\n[log]\nlevel = 1\n',
+        "postgres://u:«ab/cd»@db/shop",
+        "git+https://u:«ab»@example.com/shop@v1",
+        "https://«0a1b2c3d4e5f6a7b»@o1.ingest.sentry.io/1",
+        "https://«hooks.slack.com/services/T0000/B0000/q7Zr2mXc»",
+        '["--password", "«a b»", "--host", "db", "--token", "--verbose"]',
+        'FROM shop\nCMD ["shop", "--password", "«a b»", "--token", "--verbose"]\n',
+        "redis-server --requirepass «hunter2» --port 6379",
+        "port 6379\nmasterauth «hunter2»\n",
+        ". {\n  etcd {\n    credentials coredns «hunter2»\n    path /skydns\n  }\n}\n",
+        "Host(`shop`) && Header(`X-Api-Key`, `«hunter2»`)",
+        "token_list:\n- name: DB_PASSWORD\n  value: «changeme»\n",
     ],
 )
 def test_only_the_secret_is_masked(marked: str) -> None:
@@ -89,6 +109,17 @@ def test_only_the_secret_is_masked(marked: str) -> None:
         "-----BEGIN CERTIFICATE-----\njJGj5gOkDvAKIADuK85fZBXascnRxqW5tMpwd==\n-----END",
         "location /tokens {\n  rewrite ^/token /login;\n  root /srv;\n}\n",
         "rules:\n- resources: [secrets]\n  verbs: [get]\n",
+        "password_min_length: 8\npassword_history: 5\npassword_encryption: scram-sha-256\n",
+        "token_strategy: jwt\ntokens_per_minute: 100000\ntokenizer: cl100k_base\n",
+        "sort_key: created_at\ntls_key: certs/server1.key\ntopologyKey: kubernetes.io/hostname\n",
+        "public_key: q7Zr2mXc41Lp\nssh_key_fingerprint: q7Zr2mXc41Lp\nkms_key_id: q7Zr2mXc41Lp\n",
+        "secret: {secretName: db, defaultMode: 420}\ncookie: {name: a, sameSite: lax}\n",
+        "ssl_certificate_key /etc/ssl/Shop1.key;\nrewrite ^(.*) /$1$is_args$query_string;\n",
+        "psql --no-password shop\ndocker login --password-stdin example.com\n",
+        '["--no-password", "shop", "--token-file", "a1b2c3d4", "password", "reset"]',
+        "ssh://git@example.com/a https://organization@example.com http://[::1]:80/a@b",
+        "Enter your password, then press Enter.\ncredentials are missing\n",
+        "image: secret-scanner:1.2\n{{- end }}\nsecret_scanner:\n  replicas: 2\n",
     ],
 )
 def test_text_without_a_secret_is_unchanged(text: str) -> None:
@@ -108,14 +139,17 @@ def test_text_without_a_secret_is_unchanged(text: str) -> None:
         "password/0",
         "password/value",
         "auths/registry/auth",
+        *("db/password_prod", "db/password/prod", "password2", "TOKEN_GITHUB", "password_hash"),
+        *("passwordHash", "api_key_old", "secret_id", "digestAuth/users/0", "headers/Cookie"),
+        *("OPENAI_KEY", "mailgunKey", "jwt_key", "license_key", "db/pw"),
     ],
 )
 def test_name_marks_a_secret_both_in_a_document_and_in_a_key(path: str) -> None:
-    document: object = "q7Zr2mXc"
+    document: object = "q7Zr2mXc41Lp"
     for name in reversed(path.split("/")):
         document = [document] if name.isdigit() else {name: document}
     assert b"q7Zr2mXc" not in masked(json.dumps(document).encode())
-    assert masked(labelled(f"/app/{path}".encode(), b"q7Zr2mXc")) == MASK
+    assert masked(labelled(f"/app/{path}".encode(), b"q7Zr2mXc41Lp")) == MASK
 
 
 @pytest.mark.parametrize("key", [b"/app/env/3/value", b"/app/stringData/db", b"/app/tokens.txt"])
@@ -135,10 +169,34 @@ def test_key_that_may_belong_to_a_split_secret_is_masked(key: bytes) -> None:
         (b"/app/token/ttl", b"30m"),
         (b"/app/imagePullSecrets/0/name", b"registry"),
         (b"/registry/leases/sealed-secrets/leader", b"node-1"),
+        (b"/registry/serviceaccounts/kube-system/secret-cleaner", b"k8s\0\n\x02v1"),
+        (b"/app/password_file", b"db1.txt"),
+        (b"/app/key_file", b"q7Zr2mXc41Lp"),
+        (b"/app/public_key", b"q7Zr2mXc41Lp"),
+        (b"/app/key", b"q7Zr2mXc41Lp"),
+        (b"/services/secret-scanner/instances/a", b"node-1"),
+        (b"traefik/http/routers/api-keys/rule", b"Host(`example.com`)"),
+        (b"traefik/http/routers/tokens/service", b"tokens"),
+        (b"traefik/http/services/external-secrets/loadBalancer/servers/0/url", b"http://a"),
     ],
 )
 def test_key_of_an_ordinary_setting_is_not_masked(key: bytes, value: bytes) -> None:
     assert not has_secrets(labelled(key, value))
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        (b"traefik/http/routers/api-keys/rule", b"Header(`X-Shop`, `hunter`)"),
+        (b"traefik/http/services/tokens/loadBalancer/servers/0/url", b"http://u:hunter@a"),
+        (b"traefik/http/services/tokens/loadBalancer/healthCheck/headers/X-Shop", b"hunter"),
+        (b"/app/http/services/secrets/stripe", b"hunter"),
+        (b"/app/token.txt", b"hunter"),
+        (b"/registry/password_prod", b"hunter"),
+    ],
+)
+def test_secret_in_a_key_that_resembles_a_setting_is_masked(key: bytes, value: bytes) -> None:
+    assert b"hunter" not in masked(labelled(key, value))
 
 
 def test_changed_anchor_is_visible_as_a_changed_secret() -> None:
@@ -175,7 +233,10 @@ def test_aliases_are_followed_without_expanding_them() -> None:
 
 @pytest.mark.parametrize(
     "unit",
-    [b"{{ token: a\n", b"token> ", b"<token> ", b"[secrets]\n", b"auth=a://", b"kind: Secret\n"],
+    [
+        *(b"{{ token: a\n", b"token> ", b"<token> ", b"[secrets]\n", b"auth=a://"),
+        *(b"kind: Secret\n", b"token_", b"a_key=", b"--token ", b"$2y$ ", b"@://a:b/"),
+    ],
 )
 def test_repeated_name_is_searched_in_linear_time(unit: bytes) -> None:
     # Quadratic time would exceed the test's timeout.
