@@ -8,6 +8,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -115,9 +116,9 @@ def test_undelete_restores_from_the_backup_what_it_would_have_from_the_cluster(
     with backing_up(client, open_target(url), index_seconds=0.3):
         write_randomly(client, random.Random(1), 30)
         client.delete("/", prefix=True)
+        client.put("c", "later")
     preview = call("undelete", "/", "--prefix", stdin=b"n\n").out
     assert "only-in-the-snapshot" in preview and preview.count("\n") > 3
-    client.put("c", "later")
     client.compact(client.revision())
     assert "add --backup" in call("undelete", "/", "--prefix").err
     assert call("undelete", "/", "--prefix", f"--backup={url}", stdin=b"n\n").out == preview
@@ -139,6 +140,88 @@ def test_undelete_prefers_a_deletion_after_the_end_of_the_backup(client: Client,
     assert '"last"' in done("undelete", "k", f"--backup={url}").out
     result = call("undelete", "again", f"--backup={url}")
     assert result.code == 1 and "the backup ends before that" in result.err
+    assert f"kvctl get again --backup {url} --rev 6" in result.err
+
+
+def assert_undelete_needs_consent(client: Client, key: str, reason: str, *options: str) -> None:
+    refused = call("undelete", key, *options, stdin=b"y\n")
+    assert refused.code == 1 and reason in refused.err and "add --yes" in refused.err
+    with patch("os.isatty", return_value=True):
+        assert "Restore 1 key? [y/N]" in call("undelete", key, *options, stdin=b"\n").out
+    assert not client.range(key).kvs
+    assert reason in done("undelete", key, *options, "--yes").err
+    assert client.range(key).kvs
+
+
+def test_undelete_asks_if_the_backup_ends_before_the_compaction(client: Client, url: str) -> None:
+    with backing_up(client, open_target(url)):
+        for key in "abc":
+            client.put(key, "old")
+            client.delete(key)
+    client.compact(client.revision())
+    client.put("b", "newer")
+    assert "outdated" not in done("undelete", "a", f"--backup={url}").err
+    client.delete("b")
+    client.compact(client.revision())
+    assert_undelete_needs_consent(client, "b", "revisions 8 to 10", f"--backup={url}")
+    with patch("os.isatty", return_value=True):
+        assert "restored 1 key" in call("undelete", "c", f"--backup={url}", stdin=b"y\n").out
+
+
+def test_undelete_asks_only_for_deletions_before_a_gap(client: Client, url: str) -> None:
+    for number in range(10):
+        client.put(f"kept/{number}", "")  # the gap would otherwise begin a new timeline
+    with backing_up(client, open_target(url)):
+        client.put("before", "old")
+        client.delete("before")
+        end = client.put("during", "precious").header.revision
+    client.delete("during")
+    client.put("other", "")
+    client.put("other", "")
+    client.compact(client.revision())
+    with backing_up(client, open_target(url)):
+        client.put("after", "v")
+        client.delete("after")
+    client.compact(client.revision())
+    assert "outdated" not in done("undelete", "after", f"--backup={url}").err
+    assert_undelete_needs_consent(client, "before", f"revisions {end + 1} to", f"--backup={url}")
+    command = call("undelete", "during", f"--backup={url}").err.splitlines()[-1].split()
+    assert command[-2:] == ["--rev", str(end)] and "precious" in done(*command[1:]).out
+    assert "kvctl get" not in call("undelete", "other", f"--backup={url}").err
+
+
+@pytest.mark.parametrize("has_same_id", [False, True])
+def test_undelete_prefers_the_cluster_to_the_backup_of_another_history(
+    client: Client, url: str, tmp_path: Path, monkeypatch, has_same_id: bool
+) -> None:
+    (tmp_path / "other").mkdir()
+    with (
+        running_cluster(KEYDECK, tmp_path / "other") as [server],
+        client_of(server) as other,
+        backing_up(other, open_target(url)),
+    ):
+        for key in ("only-there", "both"):
+            other.put(key, "foreign")
+            other.delete(key)
+    if has_same_id:
+        cluster_id = client.range("k").header.cluster_id
+        monkeypatch.setattr("kvserver.backup.catalog.Period.cluster_id", cluster_id)
+    client.put("both", "own")
+    client.delete("both")
+    assert "outdated" not in done("undelete", "both", f"--backup={url}").err
+    assert client.range("both").kvs[0].value == b"own"
+    client.put("reaches the backup's revision", "")
+    reason = "doesn't continue this timeline" if has_same_id else "another cluster"
+    assert_undelete_needs_consent(client, "only-there", reason, f"--backup={url}")
+
+
+def test_control_characters_in_an_account_are_escaped_except_in_json(client: Client) -> None:
+    for account in ("Jürgen (ops)", "a\nb\x1b[31m"):
+        client.with_options(account=account).put("k", "v")
+    for command in (["blame", "k"], ["log"]):
+        newer, older = done(*command).out.splitlines()
+        assert "a\\nb\\x1b[31m" in newer and "Jürgen (ops)" in older
+    assert "a\nb\x1b[31m" in json.loads(done("log", "-w=json").out)[0]["user"]
 
 
 def test_version_from_before_the_backup_is_shown_like_one_from_before_a_compaction(

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 
 from kvserver.backup import ChangeLog, Damaged, open_target, read_catalog, time_text
 from kvserver.backup.change_log import FIRST_WRITE_REVISION, Times
 from kvserver.backup.index import CREATE, DELETE, Entry
 from kvserver.client.key_ranges import KeyRange
-from kvserver.proto import changes_pb2, kv_pb2
+from kvserver.proto import changes_pb2, kv_pb2, rpc_pb2
 from kvserver.tools.cli.terminal import one_line
 
 Change = Entry | kv_pb2.KeyValue
@@ -38,6 +38,9 @@ class BackupChanges:
             _note(f"Warning: {problem}")
         _note(f"The backup ends with revision {newest.last_revision} at {time_text(newest.end)}")
         self.last_revision = newest.last_revision
+        self._cluster_id = newest.cluster_id
+        self._is_newest_timeline = chosen == catalog.newest().timeline
+        self._gaps: list[range] = []
         self._log = ChangeLog(selected.periods)
         self._keys = KeyRange.of(key, range_end)
         self._is_one_key = not range_end
@@ -72,21 +75,49 @@ class BackupChanges:
                 event.kv.CopyFrom(values[change.key, change.revision])
         return events
 
-    def last_deletions(self, first: int) -> list[kv_pb2.Event]:
+    def last_deletions(self, first: int) -> dict[bytes, kv_pb2.Event]:
         """Return the deletions from the revision `first` on that are the last change of their key,
-        newest first. They have a `prev_kv` if the backup has the deleted version."""
+        by key. They have a `prev_kv` if the backup has the deleted version."""
         seen: set[bytes] = set()
         deletions: list[Entry] = []
         for span in self._log.spans(self._keys, first=first, wanted=lambda key: key not in seen):
             if span.is_missing:
                 _note_missing(span.revisions)
+                start = max(span.revisions.start, self._log.first_revision)
+                self._gaps.append(range(start, span.revisions.stop))
             for entry in span.entries:
                 if entry.kind == DELETE and entry.key not in seen:
                     deletions.append(entry)
                 seen.add(entry.key)
             if seen and self._is_one_key:
                 break
-        return self._with_previous(deletions)
+        return {event.kv.key: event for event in self._with_previous(deletions)}
+
+    def gaps(self, unsearched: int) -> list[range]:
+        """Return the revisions that neither `last_deletions` nor the search of the cluster has
+        read, newest first. The cluster was searched after the revision `unsearched`."""
+        after_end = range(self.last_revision + 1, unsearched + 1)
+        return [gap for gap in (after_end, *self._gaps) if gap and gap.start <= unsearched]
+
+    def why_outdated(
+        self, deletions: Collection[int], cluster: rpc_pb2.ResponseHeader, unsearched: int
+    ) -> str:
+        """Say why keys may have had newer values than those that the revisions `deletions` deleted.
+        Return "" if all later changes of the cluster are known. The deletions are those that only
+        `last_deletions` has found; `unsearched` is as for `gaps`."""
+        if cluster.cluster_id != self._cluster_id:
+            return "the backup is of another cluster, or of this cluster before a restore"
+        # A cluster keeps its ID if it loses data, or is created again with the same settings.
+        if (
+            not self._is_newest_timeline
+            or self.last_revision > cluster.revision
+            or max(deletions) > unsearched
+        ):
+            return "the cluster's history doesn't continue this timeline of the backup"
+        for gap in self.gaps(unsearched):
+            if gap.start > min(deletions):
+                return f"the backup lacks the later changes of revisions {gap[0]} to {gap[-1]}"
+        return ""
 
     def _with_previous(self, deletions: Sequence[Entry]) -> list[kv_pb2.Event]:
         previous = self._log.previous(deletions)

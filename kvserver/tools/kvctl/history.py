@@ -358,20 +358,23 @@ def undelete(
     check_backup_options(backup_url, timeline)
     connection = Connection(settings)
     key, range_end = key_range(arguments, is_prefix=prefix)
-    default_start = 1 if is_all else 0
-    past = PastChanges(connection.client, key, range_end, since_rev or default_start)
-    deletions = past.read(0 if prefix else 1, deletions_only=True)
+    stored = None
     searched_from = max(since_rev, 1)  # the cluster must have the revisions from here on
     if backup_url:
         from kvserver.tools.kvctl.backup_changes import BackupChanges
 
+        # Open the backup first, so that it can't be ahead of what is read from the cluster.
         stored = BackupChanges(backup_url, timeline, key, range_end)
         searched_from = max(since_rev, stored.last_revision + 1)
-        # A deletion after the end of the backup has a newer value.
-        deletions = [event for event in deletions if event.kv.mod_revision >= searched_from]
-        deletions += stored.last_deletions(since_rev)
-    last_deletions = {event.kv.key: event for event in reversed(deletions)}
-    for kv in connection.client.range(key, range_end, keys_only=True).kvs:
+    default_start = 1 if is_all else 0
+    past = PastChanges(connection.client, key, range_end, since_rev or default_start)
+    deletions = past.read(0 if prefix else 1, deletions_only=True)
+    unsearched = max(past.compacted, past.unread)
+    in_cluster = {event.kv.key: event for event in reversed(deletions)}
+    # The cluster's deletions win whatever their revisions, which two histories can both use.
+    last_deletions = (stored.last_deletions(since_rev) if stored else {}) | in_cluster
+    existing = connection.client.range(key, range_end, keys_only=True)
+    for kv in existing.kvs:
         last_deletions.pop(kv.key, None)
     restorable = [event for _, event in sorted(last_deletions.items()) if event.HasField("prev_kv")]
     unsearched_note = ""
@@ -381,33 +384,53 @@ def undelete(
         advice = "the backup ends before that" if backup_url else BACKUP_ADVICE
         unsearched_note = f"deletions up to revision {past.compacted} are compacted; {advice}"
     if not restorable:
-        raise CommandFailed(
-            f"no deleted key found; {unsearched_note}"
-            if unsearched_note
-            else "no deleted key found"
-        )
-    if (prefix or backup_url) and unsearched_note:
+        text = "; ".join(filter(None, ["no deleted key found", unsearched_note]))
+        if stored and (prefix or not existing.kvs):
+            text += _gap_advice(stored.gaps(unsearched), arguments[0], prefix, backup_url, timeline)
+        raise CommandFailed(text)
+    if prefix and unsearched_note:
         click.echo(f"Warning: {unsearched_note}", err=True)
     # The 0 is the current mod revision of a deleted key.
     old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in restorable)
     changes = restoring_changes(connection, old, leased)
     if not changes:
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
-    revisions = {last_deletions[change.key].kv.mod_revision for change in changes}
-    export_advice = _export_advice(arguments[0], revisions, leased)
-    if backup_url and max(revisions) < searched_from:
-        export_advice = "The backup keeps the deleted values. Free up space, and run undelete again"
+    revisions = {change.key: last_deletions[change.key].kv.mod_revision for change in changes}
+    from_cluster = {revision for name, revision in revisions.items() if name in in_cluster}
+    from_backup = {revision for name, revision in revisions.items() if name not in in_cluster}
+    export_advice = "The backup keeps the deleted values. Free up space, and run undelete again"
+    if from_cluster:
+        export_advice = _export_advice(arguments[0], from_cluster, leased)
     _require_room(connection, changes, export_advice)
     for change in changes:
         print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")
     require_writable(connection, changes)
-    if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
+    doubt = ""
+    if stored and from_backup:
+        doubt = stored.why_outdated(from_backup, existing.header, unsearched)
+    if doubt:
+        click.echo(f"Warning: values from the backup may be outdated, because {doubt}", err=True)
+        if not yes and not os.isatty(0):
+            raise CommandFailed("nothing was restored. To restore these values anyway, add --yes")
+    count = f"{len(changes)} {'key' if len(changes) == 1 else 'keys'}"
+    if (prefix or doubt) and not yes and not click.confirm(f"Restore {count}?", default=not doubt):
         return
     advice = f"To restore the others, run this command:\n  {repeated_command()}"
-    if not backup_url or max(revisions) >= searched_from:
+    if from_cluster:
         advice += f"\nIf that fails too, export the keys. {export_advice}"
     write_if_unmodified(connection, changes, lambda _: advice)
-    print(f"restored {len(changes)} {'key' if len(changes) == 1 else 'keys'}")
+    print(f"restored {count}")
+
+
+def _gap_advice(gaps: Sequence[range], key: str, is_prefix: bool, url: str, timeline: int) -> str:
+    """Return a sentence that says how to read keys that were deleted during `gaps`, or ""."""
+    if not gaps:
+        return ""
+    command = ["kvctl", "get", key, *(["--prefix"] if is_prefix else []), "--backup", url]
+    if timeline:
+        command += ["--timeline", str(timeline)]
+    lines = "".join(f"\n  {shlex.join(command)} --rev {gap.start - 1}" for gap in gaps)
+    return f". The deletion may be among the missing changes. To read the state before them:{lines}"
 
 
 def _export_advice(prefix: str, deletion_revisions: set[int], leased: Leased) -> str:
