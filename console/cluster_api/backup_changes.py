@@ -82,10 +82,8 @@ def open_timeline(cluster: Cluster, name: str) -> Timeline:
     """Open a timeline; the newest one if `name` is empty. Raises `NotRestorable` if there is no
     such timeline."""
     timelines: dict[str, list[Period]] = {}
-    for period in continuous_backup.periods(cluster):
+    for period in continuous_backup.required_periods(cluster):
         timelines.setdefault(f"{period.cluster_id:x}-{period.timeline}", []).append(period)
-    if not timelines:
-        raise NotRestorable("the continuous backup has stored nothing yet")
     names = list(timelines)
     name = name or names[-1]
     if name not in timelines:

@@ -93,12 +93,26 @@ class ConnectionRunner(backup.Runner):
         return [target for target in _targets(self._directory) if target.url != self.target.url]
 
 
+def _targets_of(cluster: Cluster) -> list[backup.Target]:
+    return [_open(cluster.backup_url)] if cluster.backup_url else _targets(directory_of(cluster))
+
+
 def periods(cluster: Cluster) -> list[backup.Period]:
     """Return the restorable periods of all targets. The newest one is last."""
-    if cluster.backup_url:
-        return list(backup.read_catalog(_open(cluster.backup_url)).periods)
-    targets = _targets(directory_of(cluster))
+    targets = _targets_of(cluster)
     return [period for target in targets for period in backup.read_catalog(target).periods]
+
+
+def required_periods(cluster: Cluster) -> list[backup.Period]:
+    """Like `periods`, but raises `NotRestorable` with the reason if there are none."""
+    if found := periods(cluster):
+        return found
+    if any(map(backup.is_initialized, _targets_of(cluster))):
+        raise backup.NotRestorable("the continuous backup has stored nothing yet")
+    raise backup.NotRestorable(
+        "no continuous backup was found. If one has been running, check whether its directory or "
+        "bucket was unmounted, moved or deleted"
+    )
 
 
 @contextmanager
@@ -111,9 +125,7 @@ def local_times() -> Iterator[None]:
 def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Moment:
     """Find the backup's state at `time`, or at `revision` (0: the newest) if `time` is None.
     Raises `NotRestorable` if the backup doesn't cover that time or revision."""
-    all_periods = periods(cluster)
-    if not all_periods:
-        raise backup.NotRestorable("the continuous backup has stored nothing yet")
+    all_periods = required_periods(cluster)
     catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
     return catalog.find(time=time.timestamp() if time else None, revision=revision)
 

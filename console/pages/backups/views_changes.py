@@ -102,11 +102,13 @@ def backup_history(request: ConsoleRequest) -> HttpResponse:
 class Found:
     """The result of one request's search. The next page begins at `unread`, or 0 if there is none.
     `missing` are the revisions on this page that the backup lacks, and `begins_after` is set if the
-    search has reached the beginning of the backup."""
+    search has reached the beginning of the backup. `ends_early` is set if the backup ends before
+    the page's position, which a link from the cluster's History sets to the compact revision."""
 
     revisions: list[StoredRevision] = field(default_factory=list)
     missing: list[range] = field(default_factory=list)
     begins_after: int = 0
+    ends_early: bool = False
     unread: int = 0
 
 
@@ -126,7 +128,7 @@ def _search(timeline: Timeline, form: HistoryForm) -> Found:
         times=times,
         wanted=change_filter.shows,
     )
-    found = Found()
+    found = Found(ends_early=position in ends and min(ends) > timeline.log.last_revision)
     is_late = None  # listing the index doesn't count, so that every request advances
     for span in spans:
         if span.is_missing and span.revisions.start == FIRST_WRITE_REVISION:

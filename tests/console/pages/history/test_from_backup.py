@@ -16,7 +16,7 @@ from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.jobs import runner
 from console.pages.backups import views_changes
-from kvserver.backup import index, open_target
+from kvserver.backup import index, init_backup, open_target
 from kvserver.client import Delete, Put
 from tests.backup.helpers import SECONDS_MAX, backing_up, write_series
 from tests.console.support.accounts import browser_of, make_account
@@ -160,6 +160,24 @@ def test_filters_apply_and_wrong_ones_are_refused(folder, as_admin) -> None:
     details = reverse("backup_revision", args=["one"])
     for query, status in [("", 404), ("revision=99", 404), ("revision=x", 400)]:
         assert as_admin.get(f"{details}?{query}").status_code == status
+
+
+def test_backup_that_ends_before_the_compaction_says_so(folder, store, prefix, as_admin) -> None:
+    with recorded(store, folder):
+        end = store.put(b"other", b"")
+    query = {"prefix": show(prefix)}
+    page = as_admin.get(href(as_admin.get(HISTORY, query), LINK))
+    assert "backup-ends-early" in states(page) and "match these filters" not in page.text
+    for position in ({}, {"at": end}, {"at": end + 1, "until": end}, {"until": end + 1}):
+        page = as_admin.get(BACKUP, query | position)
+        assert "backup-ends-early" not in states(page) and "match these filters" in page.text
+
+
+def test_missing_backup_is_told_apart_from_an_empty_one(folder, as_admin) -> None:
+    init_backup(open_target(str(folder)))
+    assert "has stored nothing yet" in as_admin.get(BACKUP).text
+    shutil.rmtree(folder)
+    assert "unmounted, moved or deleted" in as_admin.get(BACKUP).text
 
 
 def test_value_that_is_slow_to_find_is_linked_instead_of_guessed(
