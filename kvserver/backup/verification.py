@@ -115,8 +115,9 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
             format.download_index(target, file)
         except Damaged as error:
             return (
-                f"{error}. A restore doesn't need this file, which holds authors: delete it, and "
-                "restart the backup"
+                f"{error}. A restore doesn't need this file, which holds authors: delete it. "
+                "When the backup is restarted, it copies the authors that the members still have, "
+                "but only for the changes since its last gap or new timeline"
             )
         return ""
 

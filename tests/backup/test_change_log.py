@@ -103,6 +103,7 @@ def test_full_verification_names_a_damaged_index(target: FakeTarget) -> None:
     target.objects[name] += b"x"
     [problem] = find_problems(read_catalog(target))
     assert name in problem and "A restore doesn't need this file" in problem
+    assert "only for the changes since its last gap" in problem
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
