@@ -124,8 +124,8 @@ def test_lock_survives_a_killed_leader_at_each_step(three: Cluster, urls, monkey
             three.leader().process.kill()
         return real(self, endpoint, method, request, *rest)
 
-    async def write(self, method, request, seconds):
-        response = await real_write(self, method, request, seconds)
+    async def write(self, *arguments):
+        response = await real_write(self, *arguments)
         is_repeated.clear()
         return response
 

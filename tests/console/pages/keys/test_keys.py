@@ -257,7 +257,7 @@ def test_rejected_form_keeps_its_input(as_editor, store, prefix) -> None:
 def test_put_without_a_response_has_an_unknown_outcome(as_editor, prefix, monkeypatch) -> None:
     """The put may have been applied. Retrying is safe, because the txn compares the revision."""
 
-    def fail_write(self, pick, request, seconds):
+    def fail_write(self, pick, request, seconds, extra):
         raise CallFailed(
             Code.DEADLINE_EXCEEDED, "Deadline Exceeded", "h", was_sent=True, is_write=True
         )
@@ -291,7 +291,7 @@ def test_form_keeps_its_input_when_the_cluster_is_unavailable(
     if view.endswith("_key"):
         address += f"?key={show(prefix)}"
 
-    def fail_write(self, pick, request, seconds):
+    def fail_write(self, pick, request, seconds, extra):
         raise CallFailed(Code.UNAVAILABLE, "no leader", "e", was_sent=was_sent, is_write=True)
 
     monkeypatch.setattr(Transport, "write", fail_write)

@@ -60,6 +60,8 @@ NOT_IN_PALETTE = {
     *("promote_member", "update_member", "remove_member", "move_leader", "etcd_user"),
     *("delete_user", "user_password", "user_role", "etcd_role", "delete_role"),
     *("grant_permission", "revoke_permission", "member", "remove_recipient"),
+    # Pages that continue a history, which links to them
+    *("backup_history", "backup_revision", "backup_restore"),
 }
 
 
