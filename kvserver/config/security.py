@@ -5,6 +5,7 @@ ever be required. It only reports an address without protection, because contain
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -37,7 +38,8 @@ def refuse_ignored_cert_auth(
             f"{variable} is ignored because of --config-file": environment.get(variable),
         }
         for key, value in _flattened(file.unknown_keys):
-            if key.casefold().endswith(CERT_AUTH) and ("peer" in key.casefold()) == bool(prefix):
+            letters = re.sub("[-_]", "", key.casefold())
+            if letters.endswith("clientcertauth") and ("peer" in letters) == bool(prefix):
                 ignored[f"the configuration file has the unknown key {key}"] = value
         for problem, value in ignored.items():
             if _is_true(value):

@@ -73,6 +73,7 @@ def test_cert_auth_that_applies_to_a_url_or_is_off_is_accepted(flags: str) -> No
         ("", "--peer-client-cert-auth", {}, "--peer-client-cert-auth is ignored", "peer"),
         ("", "", {"ETCD_CLIENT_CERT_AUTH": "1"}, "ETCD_CLIENT_CERT_AUTH is ignored", "client"),
         ("client-cert-auth: true", "", {}, "unknown key client-cert-auth", "client"),
+        ("client_cert_auth: true", "", {}, "unknown key client_cert_auth", "client"),
         ("Client-Cert-Auth: 'true'", "", {}, "unknown key Client-Cert-Auth", "client"),
         ("peer-client-cert-auth: yes", "", {}, "unknown key peer-client-cert-auth", "peer"),
         ("peer-security: {client-cert-auth: true}", "", {}, "key peer-security.client-", "peer"),
