@@ -53,11 +53,17 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.bbolt.bump import ClockBump
 from kvserver.storage.bbolt.restore import RESTORED_NAME, random_cluster_id
 from kvserver.storage.filesystem import FileSystem, read_or_empty
-from kvserver.storage.member_record import MemberRecord, Peer, read_record, write_record
+from kvserver.storage.member_record import (
+    RECORD_NAMES,
+    MemberRecord,
+    Peer,
+    read_record,
+    write_record,
+)
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StartingPoint, StoredLog, open_starting_point
-from kvserver.storage.wal.end_file import EndFile, read_end
+from kvserver.storage.wal.end_file import END_NAME, EndFile, read_end
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SET_ASIDE_SUFFIX, SegmentName, has_segments
 from kvserver.storage.wal.wal import Wal
@@ -165,7 +171,12 @@ def recover(
         point = open_starting_point(
             fs, wal_dir, snapshotter, synced=end, segment_bytes=segment_bytes, log=log
         )
-        recovered = _reopen(fs, record, point, new_cluster, snapshotter, backend, log)
+        if not lost_term and _was_added_again(point, new_cluster):
+            point.wal.close()
+            _delete_unused_log(fs, wal_dir, records_fs, directory)
+            recovered = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
+        else:
+            recovered = _reopen(fs, record, point, new_cluster, snapshotter, backend, log)
     elif stored or end or backend.applied_position.consistent_index:
         raise DamagedLog(
             f"{directory!r} holds a member's data but {wal_dir!r} holds no log: the "
@@ -186,6 +197,27 @@ def recover(
     write_record(records_fs, directory, recovered.record)
     recovered.has_restore_marker = fs.exists(os.path.join(directory, RESTORED_NAME))
     return recovered
+
+
+def _was_added_again(point: StartingPoint, new_cluster: NewCluster) -> bool:
+    """Whether the member has only ever waited to join, and now has another ID in the cluster."""
+    contents = point.contents
+    if not new_cluster.join or point.snapshot or contents.entries or contents.hard_state.term:
+        return False
+    new_cluster.validate()
+    joined = new_cluster.join()
+    return decode_metadata(contents.metadata) != WalMetadata(joined.member_id, joined.cluster_id)
+
+
+def _delete_unused_log(
+    fs: FileSystem, wal_dir: str, records_fs: FileSystem, directory: str
+) -> None:
+    """Delete a WAL without entries. The records go first, because they make a missing WAL count as
+    damage."""
+    for name in {*RECORD_NAMES, END_NAME} & set(records_fs.listdir(directory)):
+        records_fs.unlink(os.path.join(directory, name))
+    records_fs.sync_dir(directory)
+    fs.unlink(os.path.join(wal_dir, str(SegmentName(0, 0))))
 
 
 def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_dir: str) -> None:

@@ -26,8 +26,9 @@ class Paused(FatalError):
         super().__init__(
             "this member has founded a cluster without data, but the member at "
             f"{peer_urls or 'an unknown URL'} knows it from an earlier cluster. It serves again "
-            "when that member stops. If you want the earlier data instead, check --data-dir, and "
-            "that its volume is mounted"
+            "when that member stops. To return to the earlier cluster, check --data-dir, and that "
+            "its volume is mounted. If this member's earlier data is lost, move its new directory "
+            "away, and start it with --initial-cluster-state existing"
         )
         self.own = own
 

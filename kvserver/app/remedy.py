@@ -20,9 +20,10 @@ class Remedy(NamedTuple):
 REPLACE = Remedy(
     "Replace this member, because the other members have its data", "clusters#replace-a-member"
 )
-CONTINUE_FROM_OTHER = Remedy(
-    "Keep this directory, and continue from the other member, which has the data but no quorum",
-    "recovery#the-quorum-is-lost",
+REFILL = Remedy(
+    "Move this directory away, and start the member with --initial-cluster-state existing, so that "
+    "it gets the data from the other voter",
+    "recovery#a-member-is-down",
 )
 SALVAGE = Remedy(
     "Keep this directory, and salvage its intact data, because the cluster has no other voter",
@@ -40,7 +41,7 @@ def choose_remedy(record: MemberRecord | None) -> Remedy:
         return UNKNOWN_MEMBERS
     if others_form_majority(record):
         return REPLACE
-    return CONTINUE_FROM_OTHER if _count_other_voters(record) else SALVAGE
+    return REFILL if _count_other_voters(record) else SALVAGE
 
 
 def others_form_majority(record: MemberRecord) -> bool:

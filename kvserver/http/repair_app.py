@@ -70,8 +70,9 @@ class RepairApp:
         if request.path.split("/")[1:2] == ["livez"]:
             return text_response(200, "ok")
         if request.path != "/health":
-            reason = self._read().waiting_reason
-            return text_response(503, reason or "this member is repairing itself")
+            progress = self._read()
+            state = "is repairing itself" if progress.is_repairing else "waits for a quorum"
+            return text_response(503, progress.waiting_reason or f"this member {state}")
         # Liveness probes from before /livez existed use /health?serializable=true.
         if request.parameters().get("serializable") == ["true"]:
             return HttpResponse(200, TEXT_HEADERS, b'{"health":"true","reason":""}')

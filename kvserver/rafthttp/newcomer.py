@@ -44,6 +44,11 @@ NO_QUORUM = (
     "they may lack writes. Start the other members. If most of them are lost for good, recover the "
     "cluster from one that has the data"
 )
+NO_GENERATIONS = (
+    "it has run with another data directory, and too many other members run etcd or an earlier "
+    "release, which couldn't keep that directory out if it came back. Check --data-dir. If the "
+    "data is lost, remove this member and add it again"
+)
 GUIDE = "recovery#a-member-waits"
 
 
@@ -190,7 +195,7 @@ class Newcomer:
         answers = await self._ask_voters(cluster, cluster.voters)
         if not gate.needs_admission:  # entries from the first leader have arrived meanwhile
             return
-        self._check(answers, is_published=is_published)
+        self._check(cluster, answers, is_published=is_published)
         known = _merge(answers)
         earlier = known.generations.get(own_id, 0)
         if earlier and earlier == self._requested_generation:  # left by this member's last attempt
@@ -202,7 +207,7 @@ class Newcomer:
         generation = self._requested_generation = earlier + 1
 
         answers = await self._ask_voters(cluster, [a.member for a in answers], generation)
-        self._check(answers, is_published=is_published)
+        self._check(cluster, answers, is_published=is_published)
         known = _merge(answers)
         directory = known.ids.get(own_id, INHERITED if has_run else own_directory)
         record = known._replace(
@@ -215,12 +220,12 @@ class Newcomer:
             self._log.info("the other members have let this member in")
             return
         lost_term = await self._end_term(cluster, answers)
-        self._check(answers, is_published=is_published)
+        self._check(cluster, answers, is_published=is_published)
         facts = gate.facts()
         had_data = facts.is_restored or facts.stage in (Stage.FOUNDING, Stage.MEMBER)
         raise Refill(record, cluster.members, lost_term, had_data=had_data)
 
-    def _check(self, answers: Sequence[_Answer], *, is_published: bool) -> None:
+    def _check(self, cluster: _Cluster, answers: Sequence[_Answer], *, is_published: bool) -> None:
         """Raise unless this directory may be given up for the data of the members that answered."""
         own = self._gate.own()
         for answer in answers:
@@ -229,6 +234,10 @@ class Newcomer:
                 raise _NotYet(decision.reason)
         if own.facts.is_restored and is_published:
             raise _NotYet(rule.UNDOES_RESTORE)
+        # One of two voters needs no generation, because the other takes part in every commit.
+        storing = [answer for answer in answers if answer.facts.stage is not Stage.UNKNOWN]
+        if is_published and not self._is_pair(cluster) and len(storing) <= len(cluster.voters) // 2:
+            raise _NotYet(NO_GENERATIONS)
         has_commits = own.facts.stage is Stage.MEMBER
         if has_commits and max(a.testimony.last_index for a in answers) < self._node.committed:
             raise _NotYet(

@@ -11,7 +11,7 @@ from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChangeType, EntryType
 from kvserver.rafthttp.admission import rule
-from kvserver.rafthttp.admission.facts import InvalidFacts, Stage, facts_of
+from kvserver.rafthttp.admission.facts import Facts, InvalidFacts, Stage, facts_of
 from kvserver.rafthttp.admission.gate import Gate
 from kvserver.rafthttp.admission.rule import Verdict
 from kvserver.rafthttp.network import PeerNetwork
@@ -55,7 +55,8 @@ async def answer_newcomer(request: HttpRequest, gate: Gate, network: PeerNetwork
         return text_response(412, decision.reason)
     if gate.stage is not Stage.MEMBER or decision.verdict is Verdict.REFILL:
         return text_response(503, "it has no current data itself")
-    if network.active_since(newcomer.member_id) is not None:
+    is_connected = network.active_since(newcomer.member_id) is not None
+    if is_connected and not _is_known_directory(newcomer, gate.facts()):
         # Two running copies of a member would otherwise replace each other again and again.
         return text_response(409, "it is connected to another process with this member's ID")
     if generation:
@@ -70,6 +71,14 @@ async def answer_newcomer(request: HttpRequest, gate: Gate, network: PeerNetwork
     testimony = Testimony(node.term, node.last_index, _is_settled(node))
     headers = {**JSON_HEADERS, **network.identity.response_headers()}
     return HttpResponse(200, headers, json.dumps(testimony._asdict()).encode())
+
+
+def _is_known_directory(newcomer: Facts, own: Facts) -> bool:
+    """Whether open streams belong to the newcomer itself. A founder has such streams if it was just
+    too late for the first commit."""
+    member = newcomer.member_id
+    known = own.record.ids.get(member), own.record.generations.get(member, 0)
+    return known == (newcomer.directory_id, newcomer.record.generation)
 
 
 def _is_settled(node: RawNode) -> bool:

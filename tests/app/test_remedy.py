@@ -29,7 +29,7 @@ ANY_PORTS = [
 CASES = [
     ((), remedy.SALVAGE),
     ((LEARNER,), remedy.SALVAGE),
-    ((VOTER,), remedy.CONTINUE_FROM_OTHER),
+    ((VOTER,), remedy.REFILL),
     ((VOTER, VOTER._replace(id=2)), remedy.REPLACE),
     (None, remedy.UNKNOWN_MEMBERS),
 ]

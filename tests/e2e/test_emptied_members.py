@@ -168,10 +168,9 @@ def test_first_start_waits_while_one_of_the_two_founders_is_down(tmp_path: Path)
         assert not has_logged(late, "refilled")
 
 
-@pytest.mark.parametrize("peers", kinds("etcd-3.4", "etcd-3.5"))
-@pytest.mark.parametrize("size", [2, 3])
-def test_member_that_lost_its_disk_gets_the_data_back(tmp_path: Path, size, peers) -> None:
-    with cluster_of(tmp_path, KEYDECK_COMMAND, *[program(peers)] * (size - 1)) as cluster:
+@pytest.mark.parametrize("peer", kinds("etcd-3.4", "etcd-3.5"))
+def test_one_of_two_voters_that_lost_its_disk_gets_the_data_back(tmp_path: Path, peer) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, program(peer)) as cluster:
         member = cluster[0]
         cluster.wait_equal(member.put(b"k", b"v"))
         lose_disk(member, tmp_path / "lost")
@@ -180,6 +179,22 @@ def test_member_that_lost_its_disk_gets_the_data_back(tmp_path: Path, size, peer
         assert len(cluster.wait_equal(member.put(b"k", b"again"))) == 1
         assert not list(member.process.data_dir.rglob("*.set-aside"))
         assert_doctor_says(cluster, f"{member.process.name} started with an empty or outdated")
+
+
+@pytest.mark.integration
+def test_member_is_not_refilled_if_etcd_would_accept_its_lost_disk_but_can_be_replaced(tmp_path):
+    with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, program("etcd")) as cluster:
+        member, other, _ = cluster.members
+        member_id = member.status().header.member_id
+        cluster.wait_equal(member.put(b"k", b"v"))
+        lose_disk(member, tmp_path / "lost")
+        spawn(member)
+        assert_stays_out(member, "remove this member and add it again")
+        other.remove(member_id)
+        assert member.process.wait_exit(SECONDS_MAX) == 0
+        other.add(member.peer_url)
+        start(member)  # with the directory in which it has waited
+        assert member.get(b"k") == b"v"
 
 
 def test_disk_that_comes_back_is_refilled_and_its_files_are_kept(three, tmp_path: Path) -> None:

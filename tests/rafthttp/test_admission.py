@@ -23,6 +23,8 @@ from kvserver.rafthttp.admission.facts import (
 )
 from kvserver.rafthttp.admission.gate import IDS_MAX, Gate, NotAdmitted
 from kvserver.rafthttp.admission.rule import Own, Verdict, decide
+from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.witness import ADMISSION_PATH, answer_newcomer
 from kvserver.storage.directory_file import (
     DIRECTORIES_NAME,
     GENERATIONS_NAME,
@@ -32,6 +34,8 @@ from kvserver.storage.directory_file import (
 )
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import write_checked
+from kvserver.transport import HttpRequest
+from kvserver.transport.remote import Remote
 
 CLUSTER = 7
 VOTERS = (1, 2, 3)
@@ -144,7 +148,9 @@ class Running:
     def __init__(self, record: DirectoryRecord, removed=()) -> None:
         self.saved = None
         self.reconnected = []
-        node = SimpleNamespace(term=2, committed=5, term_at=lambda index: 2)
+        node = SimpleNamespace(
+            term=2, committed=5, last_index=5, is_repairing=True, term_at=lambda index: 2
+        )
         membership = SimpleNamespace(
             known_members=lambda: [Member(number) for number in VOTERS],
             removed=lambda: removed,
@@ -197,6 +203,16 @@ def test_superseded_directory_is_closed_to_etcd_too() -> None:
         with pytest.raises(NotAdmitted, match="later data directory"):
             gate.admit(peer)
     assert gate.is_closed and gate.needs_admission
+
+
+@pytest.mark.parametrize(("directory", "status"), [(30, 200), (31, 409)])
+async def test_connected_member_is_let_in_only_with_the_connected_directory(directory, status):
+    """A founder that is just too late for the first commit still has its streams to a follower."""
+    gate = Running(DirectoryRecord({1: 10, 3: 30})).gate
+    network = SimpleNamespace(active_since=lambda member: 1.0, identity=Identity(1, CLUSTER))
+    headers = {"x-etcd-cluster-id": "7", **member({3: directory}, Stage.NEW).headers()}
+    request = HttpRequest("POST", ADMISSION_PATH, "", headers, b"", Remote("peer"))
+    assert (await answer_newcomer(request, gate, network)).status == status
 
 
 def test_removed_members_are_forgotten_when_there_are_too_many() -> None:

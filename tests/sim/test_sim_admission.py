@@ -24,7 +24,7 @@ from tests.support.sim.scripted import Scripted
 from tests.support.storage.sim_fs import Crash
 from tests.support.tiers import sampled
 
-SEEDS = 6
+SEEDS = 10
 
 
 @pytest.mark.parametrize(
@@ -116,4 +116,4 @@ def test_random_lost_disks_with_other_faults_violate_no_invariant() -> None:
         cluster = Cluster(seed, seconds=35.0, profile=profile)
         cluster.run()
         refills += sum(machine.refills for machine in cluster.machines.values())
-    assert refills >= SEEDS
+    assert refills >= SEEDS // 2

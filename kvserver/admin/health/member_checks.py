@@ -83,7 +83,7 @@ NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
         FindingId.MEMBER_WAITING,
         "{names} {be} waiting",
         "{names} {be} waiting, and can't vote or serve clients",
-        "No data was changed. The wait ends by itself when its cause ends.",
+        "No data was changed. See `kvctl guide recovery a-member-waits` for each reason.",
     ),
     State.DEFRAGMENTING: FindingTemplate(
         FindingId.MEMBER_DEFRAGMENTING,
