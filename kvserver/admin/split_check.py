@@ -1,10 +1,10 @@
 """Checks that the cluster's keys allow a file's mappings and lists to be split into keys.
 
-Either mistake would leave a program with a mixture of old and new settings:
+Each of these mistakes would leave a program with a mixture of old and new settings:
 
 - The key of a mapping or list holds a JSON document, which the program would go on reading.
-- Old items of a list would stay, because the list has become shorter, or its numbers have another
-  number of digits."""
+- A list isn't replaced as a whole, because old keys below it would stay, or a part of it is
+  excluded. Its items are known only by their positions, so those keys could join another item."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ITEM_NUMBER = re.compile(rb"([0-9]{1,9})(?:/|\Z)")
 
 
 class SurplusItems(KeyFileError):
-    """A list has items in the cluster that the import would leave behind."""
+    """A list has keys in the cluster that the import would leave behind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +49,8 @@ class ClusterKeys:
 def check_splits(
     scope: ImportScope, cluster: ClusterKeys, prune_option: str, *, only_new: bool = False
 ) -> None:
-    """Raise `KeyFileError` for either mistake. `prune_option` names the place where the user asks
-    for deletions. An import of `only_new` keys doesn't shorten lists."""
+    """Raise `KeyFileError` for any of the mistakes. `prune_option` names the place where the
+    user asks for deletions. An import of `only_new` keys doesn't shorten lists."""
     if documents := _documents(scope, cluster):
         raise KeyFileError(
             f"the import would split a mapping or list into separate keys, but the cluster has a "
@@ -59,10 +59,20 @@ def check_splits(
             "put the document's JSON in quotes. To replace a document with separate keys, delete "
             "its key first"
         )
-    if surplus := _surplus_items(scope, cluster, only_new):
+    lists = {
+        key.removesuffix(b"/") + b"/": length
+        for key, length in scope.splits.items()
+        if length is not None
+    }
+    for excluded in scope.excluded:
+        if folder := next(_lists_above(excluded[:-1], lists), None):
+            raise KeyFileError(
+                f"{key_text(excluded)} is part of a list, whose items get other numbers when it "
+                f"changes. Nothing was changed. Exclude the whole list, {key_text(folder)}"
+            )
+    if surplus := _surplus_items(scope, cluster, lists, only_new):
         raise SurplusItems(
-            "a list is shorter in the file than in the cluster, or is numbered differently (00, 01 "
-            "and so on if it has more than ten items), so the import would leave "
+            "a list is replaced as a whole, but the import would leave "
             f"{_listed(surplus)} behind. Nothing was changed. Delete these keys first, or use "
             f"{prune_option} to delete all keys that aren't in the file"
         )
@@ -76,12 +86,9 @@ def _documents(scope: ImportScope, cluster: ClusterKeys) -> list[bytes]:
     return [kv.key for kv in found if kv and is_json(kv.value or b"")]
 
 
-def _surplus_items(scope: ImportScope, cluster: ClusterKeys, only_new: bool) -> list[bytes]:
-    lists = {
-        key.removesuffix(b"/") + b"/": length
-        for key, length in scope.splits.items()
-        if length is not None
-    }
+def _surplus_items(
+    scope: ImportScope, cluster: ClusterKeys, lists: dict[bytes, int], only_new: bool
+) -> list[bytes]:
     ranges = [
         KeyRange(folder + b"0", folder + b":")  # the character after 9
         for folder in lists
@@ -90,24 +97,26 @@ def _surplus_items(scope: ImportScope, cluster: ClusterKeys, only_new: bool) -> 
     surplus = {
         key
         for key in _permitted(cluster.names, ranges, cluster.denied)
-        if not scope.has(key) and not scope.is_excluded(key) and _is_surplus(key, lists, only_new)
+        if not scope.has(key) and _is_surplus(key, lists, only_new)
     }
     # A key with a lease belongs to a running program. etcd omits leases from a list of names.
     found = _permitted(cluster.get, sorted(surplus), cluster.denied)
     return [kv.key for kv in found if kv and not kv.lease]
 
 
-def _is_surplus(key: bytes, lengths: dict[bytes, int], only_new: bool) -> bool:
-    for slash in re.finditer(b"/", key):
-        length = lengths.get(key[: slash.end()])
-        number = ITEM_NUMBER.match(key, slash.end())
-        if length is None or not number:
-            continue
-        if int(number[1]) >= length:
-            if not only_new:
+def _lists_above(key: bytes, lists: dict[bytes, int]) -> Iterator[bytes]:
+    folders = (key[: slash.end()] for slash in re.finditer(b"/", key))
+    return (folder for folder in folders if folder in lists)
+
+
+def _is_surplus(key: bytes, lists: dict[bytes, int], only_new: bool) -> bool:
+    """Whether a key that isn't in the file belongs to a list's item. With `only_new`, such a key
+    stays, unless the file would add its item again under a number with other digits."""
+    for folder in _lists_above(key, lists):
+        if number := ITEM_NUMBER.match(key, len(folder)):
+            length = lists[folder]
+            if not only_new or (int(number[1]) < length and len(number[1]) != item_digits(length)):
                 return True
-        elif len(number[1]) != item_digits(length):
-            return True
     return False
 
 

@@ -49,12 +49,15 @@ def test_list_becomes_numbered_keys(client, imported) -> None:
     [
         (["a", "b"], ["a"], "/app/list/1"),
         ([{"url": "a"}, {"url": "b"}], [{"url": "b"}], "/app/list/1/url"),
+        ([{"url": "a", "w": 1}, {"url": "b"}], [{"url": "b"}, {"url": "a"}], "/app/list/0/w"),
         (["a"], [], "/app/list/0"),
         (list(range(12)), list(range(11)), "/app/list/11"),
         ([["a", "b"]], [["a"]], "/app/list/0/1"),
     ],
 )
-def test_shortened_list_needs_prune(client, imported, longer, shorter, surplus) -> None:
+def test_list_that_would_keep_an_old_key_needs_prune(
+    client, imported, longer, shorter, surplus
+) -> None:
     imported({"list": longer, "other": 1})
     before = contents(client)
     document = {"list": shorter, "other": 2}
@@ -77,7 +80,7 @@ def test_list_whose_numbers_change_their_length_needs_prune(client, imported, ol
     imported({"list": list(range(old))})
     document = {"list": list(range(new))}
     for options in ((), ("--only-new",)):
-        assert "numbered differently" in imported(document, *options).err
+        assert "replaced as a whole" in imported(document, *options).err
     assert imported(document, "--prune=/app/", f"--expect-deletions={old}").code == 0
     assert list(contents(client).values()) == [str(number) for number in range(new)]
 
@@ -102,11 +105,20 @@ def test_shortened_list_outside_the_pruned_prefix_is_refused(client, kvctl) -> N
     assert "leave /b/list/1 behind" in kvctl("import", "--prune=/a/", "-y", stdin=data).err
 
 
+def test_list_can_be_excluded_only_as_a_whole(client, imported) -> None:
+    client.put("/app/users/0", "secret")
+    document = {"users": ["placeholder", "b"], "other": 1}
+    refused = imported(document, "--exclude=/app/users/0")
+    assert refused.code == 3 and "Exclude the whole list, /app/users/" in refused.err
+    assert imported(document, "--exclude=/app/users").code == 0
+    assert contents(client) == {"/app/users/0": "secret", "/app/other": "1"}
+
+
 def test_list_may_grow_next_to_keys_that_are_not_its_items(client, imported) -> None:
-    for name in ("list/0", "list/5th", "list/name", "list2/9", "list/8/kept"):
+    for name in ("list/0", "list/5th", "list/name", "list2/9"):
         client.put(f"/app/{name}", "old")
     client.put("/app/list/9", "registered", lease=client.grant_lease(600).ID)
-    assert imported({"list": ["a", "b"]}, "--exclude=/app/list/8").code == 0
+    assert imported({"list": ["a", "b"]}).code == 0
     assert imported({"list": ["c"]}, "--only-new").code == 0
 
 
