@@ -28,7 +28,8 @@ class Paused(FatalError):
             f"{peer_urls or 'an unknown URL'} knows it from an earlier cluster. It serves again "
             "when that member stops. To return to the earlier cluster, check --data-dir, and that "
             "its volume is mounted. If this member's earlier data is lost, move its new directory "
-            "away, and start it with --initial-cluster-state existing"
+            "away, and start it with --initial-cluster-state existing and all members in "
+            "--initial-cluster"
         )
         self.own = own
 

@@ -21,8 +21,9 @@ REPLACE = Remedy(
     "Replace this member, because the other members have its data", "clusters#replace-a-member"
 )
 REFILL = Remedy(
-    "Move this directory away, and start the member with --initial-cluster-state existing, so that "
-    "it gets the data from the other voter",
+    "Move this directory and any --wal-dir away. Then start the member with "
+    "--initial-cluster-state existing and all members in --initial-cluster, so that it gets the "
+    "data from the other voter",
     "recovery#a-member-is-down",
 )
 SALVAGE = Remedy(

@@ -47,7 +47,8 @@ NO_QUORUM = (
 NO_GENERATIONS = (
     "it has run with another data directory, and too many other members run etcd or an earlier "
     "release, which couldn't keep that directory out if it came back. Check --data-dir. If the "
-    "data is lost, remove this member and add it again"
+    "data is lost, remove this member and add it again. If the others have no quorum for that, "
+    "recover the cluster from one of them"
 )
 GUIDE = "recovery#a-member-waits"
 
@@ -234,9 +235,8 @@ class Newcomer:
                 raise _NotYet(decision.reason)
         if own.facts.is_restored and is_published:
             raise _NotYet(rule.UNDOES_RESTORE)
-        # One of two voters needs no generation, because the other takes part in every commit.
-        storing = [answer for answer in answers if answer.facts.stage is not Stage.UNKNOWN]
-        if is_published and not self._is_pair(cluster) and len(storing) <= len(cluster.voters) // 2:
+        needed = 1 if self._is_pair(cluster) else len(cluster.voters) // 2 + 1
+        if is_published and len(_with_facts(answers)) < needed:
             raise _NotYet(NO_GENERATIONS)
         has_commits = own.facts.stage is Stage.MEMBER
         if has_commits and max(a.testimony.last_index for a in answers) < self._node.committed:
@@ -257,7 +257,7 @@ class Newcomer:
         own = self._gate.own()
         if own.facts.stage is Stage.JOINING:
             return True
-        digests = {answer.facts.record.digest for answer in answers}
+        digests = {answer.facts.record.digest for answer in _with_facts(answers)}
         has_conflict = any(rule.find_conflict(own, answer.facts) for answer in answers)
         return digests == {own.facts.record.digest} and not has_conflict
 
@@ -291,8 +291,7 @@ class Newcomer:
                 listed = await self._members_at(url)
                 if response.status == 404:  # etcd, or a release before 0.3.0
                     facts = Facts(0, self._identity.cluster_id, Stage.UNKNOWN, DirectoryRecord({}))
-                    testimony = Testimony(self._gate.terms_seen.get(member.id, 0))
-                    return _Answer(member, facts, testimony, listed) if listed else None
+                    return _Answer(member, facts, Testimony(), listed) if listed else None
                 facts = facts_of(response.headers)
                 if facts.member_id == member.id:
                     return _Answer(member, facts, Testimony.parse(response.body), listed)
@@ -312,9 +311,8 @@ class Newcomer:
     async def _end_term(self, cluster: _Cluster, answers: Sequence[_Answer]) -> int:
         """Return a term after which this member hasn't voted or acknowledged anything, once it is
         safe to start again after that term (spec/raft.md §5.1)."""
-        [source] = [answer for answer in answers if answer.member.id == cluster.source.id]
-        if not source.testimony.term:
-            raise _NotYet(f"{_name(source.member)} has sent no message yet. Check its connection")
+        if not _with_facts(answers):  # etcd doesn't tell its term
+            raise _NotYet(NO_GENERATIONS)
         term = max(self._node.term, *(answer.testimony.term for answer in answers))
         if self._is_pair(cluster):  # the other voter steps down when it sees the later term
             return term
@@ -325,6 +323,11 @@ class Newcomer:
                 return term
             await asyncio.sleep(RETRY_SECONDS)
         raise _NotYet(NO_QUORUM)
+
+
+def _with_facts(answers: Iterable[_Answer]) -> list[_Answer]:
+    """Return the answers of the members that tell their state, and store generations."""
+    return [answer for answer in answers if answer.facts.stage is not Stage.UNKNOWN]
 
 
 def _cause_among(results: Iterable[_Answer | str | None]) -> _NotYet:

@@ -119,10 +119,6 @@ class RaftHttp:
             raise PeerRequestRejected(400, "error unmarshalling raft message") from None
         if message.to and message.to != network.identity.member_id:
             raise PeerRequestRejected(500, "error processing raft message")
-        if (gate := network.identity.gate) and network.peer(message.from_):
-            gate.terms_seen[message.from_] = max(
-                message.term, gate.terms_seen.get(message.from_, 0)
-            )
         await self._admit(request)
         network.check_sender(message.from_)
         urls = request.headers.get("x-peerurls", "")

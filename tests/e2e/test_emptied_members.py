@@ -19,7 +19,6 @@ from tests.support.members.clusters import SECONDS_MAX, Cluster, ClusterMember, 
 from tests.support.members.servers import (
     KEYDECK_COMMAND,
     ServerProcess,
-    kinds,
     program,
     refusal,
     wait_until,
@@ -168,9 +167,8 @@ def test_first_start_waits_while_one_of_the_two_founders_is_down(tmp_path: Path)
         assert not has_logged(late, "refilled")
 
 
-@pytest.mark.parametrize("peer", kinds("etcd-3.4", "etcd-3.5"))
-def test_one_of_two_voters_that_lost_its_disk_gets_the_data_back(tmp_path: Path, peer) -> None:
-    with cluster_of(tmp_path, KEYDECK_COMMAND, program(peer)) as cluster:
+def test_one_of_two_voters_that_lost_its_disk_gets_the_data_back(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         cluster.wait_equal(member.put(b"k", b"v"))
         lose_disk(member, tmp_path / "lost")
@@ -179,6 +177,17 @@ def test_one_of_two_voters_that_lost_its_disk_gets_the_data_back(tmp_path: Path,
         assert len(cluster.wait_equal(member.put(b"k", b"again"))) == 1
         assert not list(member.process.data_dir.rglob("*.set-aside"))
         assert_doctor_says(cluster, f"{member.process.name} started with an empty or outdated")
+
+
+@pytest.mark.integration
+def test_one_of_two_voters_is_not_refilled_by_etcd(tmp_path: Path) -> None:
+    """The cluster could grow, and etcd would then form a quorum with the lost disk."""
+    with cluster_of(tmp_path, KEYDECK_COMMAND, program("etcd")) as cluster:
+        member = cluster[0]
+        cluster.wait_equal(member.put(b"k", b"v"))
+        lose_disk(member, tmp_path / "lost")
+        spawn(member)
+        assert_stays_out(member, "recover the cluster from one of them")
 
 
 @pytest.mark.integration

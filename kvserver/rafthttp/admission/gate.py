@@ -56,8 +56,6 @@ class Gate:
         events: GateEvents,
     ) -> None:
         """`save` stores a record durably, or raises `OSError`."""
-        self.terms_seen: dict[int, int] = {}
-        """The term of each member's last rejected message. etcd has no other way to tell it."""
         self._member_id = member_id
         self._cluster_id = cluster
         self._record = record

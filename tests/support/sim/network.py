@@ -276,9 +276,6 @@ class SimNetwork:
         if member not in self._peers:
             self._remotes.add(member)
 
-    def peer(self, number: int) -> SimPeer | None:
-        return self._peers.get(number)
-
     async def ask_if_removed(self, member: Member) -> None:
         other = self._fabric.processes.get(self._fabric.names.get(member.id, ""))
         if other and other.core.state.membership.is_removed(self.identity.member_id):
