@@ -122,9 +122,6 @@ class PeerNetwork:
         use."""
         return self.stats.setdefault(peer_id, PeerStats())
 
-    def peer(self, peer_id: int) -> Peer | None:
-        return self._peers.get(peer_id)
-
     def peers(self) -> list[Peer]:
         return list(self._peers.values())
 

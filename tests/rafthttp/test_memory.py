@@ -40,8 +40,7 @@ async def test_memory_buffered_for_a_peer_that_stops_reading_is_limited(
         unknown = ClusterMember(UNKNOWN_ID, ("http://127.0.0.1:1",))
         member.server._core.state.membership.apply_change(ADD_LEARNER, unknown)
         network.reconcile()
-        peer = network.peer(UNKNOWN_ID)
-        assert peer is not None
+        assert UNKNOWN_ID in [peer.id for peer in network.peers()]
         address = urlsplit(port.url)
         reader, writer = await asyncio.open_connection(address.hostname, address.port, limit=4096)
         writer.write(request_head(port.url, "GET", PATHS[kind], port.headers))
