@@ -118,11 +118,12 @@ def test_undelete_restores_from_the_backup_what_it_would_have_from_the_cluster(
         client.delete("/", prefix=True)
         client.put("c", "later")
     preview = call("undelete", "/", "--prefix", stdin=b"n\n").out
+    listed = preview[: preview.index("Restore ")]
     assert "only-in-the-snapshot" in preview and preview.count("\n") > 3
     client.compact(client.revision())
     assert "add --backup" in call("undelete", "/", "--prefix").err
-    assert call("undelete", "/", "--prefix", f"--backup={url}", stdin=b"n\n").out == preview
-    done("undelete", "/a/only-in-the-snapshot", f"--backup={url}")
+    assert call("undelete", "/", "--prefix", f"--backup={url}").out == listed
+    done("undelete", "/a/only-in-the-snapshot", f"--backup={url}", "--yes")
     assert [kv.value for kv in client.range("/", "0").kvs] == [b"old"]
 
 
@@ -143,7 +144,8 @@ def test_undelete_prefers_a_deletion_after_the_end_of_the_backup(client: Client,
     assert f"kvctl get again --backup {url} --rev 6" in result.err
 
 
-def assert_undelete_needs_consent(client: Client, key: str, reason: str, *options: str) -> None:
+def assert_undelete_needs_consent(client: Client, key: str, *options: str) -> None:
+    reason = "may be outdated"
     refused = call("undelete", key, *options, stdin=b"y\n")
     assert refused.code == 1 and reason in refused.err and "add --yes" in refused.err
     with patch("os.isatty", return_value=True):
@@ -153,22 +155,22 @@ def assert_undelete_needs_consent(client: Client, key: str, reason: str, *option
     assert client.range(key).kvs
 
 
-def test_undelete_asks_if_the_backup_ends_before_the_compaction(client: Client, url: str) -> None:
+def test_undelete_asks_before_it_writes_a_value_from_the_backup(client: Client, url: str) -> None:
     with backing_up(client, open_target(url)):
         for key in "abc":
             client.put(key, "old")
             client.delete(key)
     client.compact(client.revision())
     client.put("b", "newer")
-    assert "outdated" not in done("undelete", "a", f"--backup={url}").err
+    assert_undelete_needs_consent(client, "a", f"--backup={url}")
     client.delete("b")
     client.compact(client.revision())
-    assert_undelete_needs_consent(client, "b", "revisions 8 to 10", f"--backup={url}")
+    assert_undelete_needs_consent(client, "b", f"--backup={url}")
     with patch("os.isatty", return_value=True):
         assert "restored 1 key" in call("undelete", "c", f"--backup={url}", stdin=b"y\n").out
 
 
-def test_undelete_asks_only_for_deletions_before_a_gap(client: Client, url: str) -> None:
+def test_undelete_names_a_gap_and_how_to_read_before_it(client: Client, url: str) -> None:
     for number in range(10):
         client.put(f"kept/{number}", "")  # the gap would otherwise begin a new timeline
     with backing_up(client, open_target(url)):
@@ -183,16 +185,14 @@ def test_undelete_asks_only_for_deletions_before_a_gap(client: Client, url: str)
         client.put("after", "v")
         client.delete("after")
     client.compact(client.revision())
-    assert "outdated" not in done("undelete", "after", f"--backup={url}").err
-    assert_undelete_needs_consent(client, "before", f"revisions {end + 1} to", f"--backup={url}")
+    assert f"revisions {end + 1} to" in call("undelete", "before", f"--backup={url}").err
     command = call("undelete", "during", f"--backup={url}").err.splitlines()[-1].split()
     assert command[-2:] == ["--rev", str(end)] and "precious" in done(*command[1:]).out
     assert "kvctl get" not in call("undelete", "other", f"--backup={url}").err
 
 
-@pytest.mark.parametrize("has_same_id", [False, True])
 def test_undelete_prefers_the_cluster_to_the_backup_of_another_history(
-    client: Client, url: str, tmp_path: Path, monkeypatch, has_same_id: bool
+    client: Client, url: str, tmp_path: Path
 ) -> None:
     (tmp_path / "other").mkdir()
     with (
@@ -203,16 +203,11 @@ def test_undelete_prefers_the_cluster_to_the_backup_of_another_history(
         for key in ("only-there", "both"):
             other.put(key, "foreign")
             other.delete(key)
-    if has_same_id:
-        cluster_id = client.range("k").header.cluster_id
-        monkeypatch.setattr("kvserver.backup.catalog.Period.cluster_id", cluster_id)
     client.put("both", "own")
     client.delete("both")
     assert "outdated" not in done("undelete", "both", f"--backup={url}").err
     assert client.range("both").kvs[0].value == b"own"
-    client.put("reaches the backup's revision", "")
-    reason = "doesn't continue this timeline" if has_same_id else "another cluster"
-    assert_undelete_needs_consent(client, "only-there", reason, f"--backup={url}")
+    assert_undelete_needs_consent(client, "only-there", f"--backup={url}")
 
 
 def test_control_characters_in_an_account_are_escaped_except_in_json(client: Client) -> None:

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvserver.backup import ChangeLog, Damaged, open_target, read_catalog, time_text
 from kvserver.backup.change_log import FIRST_WRITE_REVISION, Times
 from kvserver.backup.index import CREATE, DELETE, Entry
 from kvserver.client.key_ranges import KeyRange
-from kvserver.proto import changes_pb2, kv_pb2, rpc_pb2
+from kvserver.proto import changes_pb2, kv_pb2
 from kvserver.tools.cli.terminal import one_line
 
 Change = Entry | kv_pb2.KeyValue
@@ -38,8 +38,6 @@ class BackupChanges:
             _note(f"Warning: {problem}")
         _note(f"The backup ends with revision {newest.last_revision} at {time_text(newest.end)}")
         self.last_revision = newest.last_revision
-        self._cluster_id = newest.cluster_id
-        self._is_newest_timeline = chosen == catalog.newest().timeline
         self._gaps: list[range] = []
         self._log = ChangeLog(selected.periods)
         self._keys = KeyRange.of(key, range_end)
@@ -98,26 +96,6 @@ class BackupChanges:
         read, newest first. The cluster was searched after the revision `unsearched`."""
         after_end = range(self.last_revision + 1, unsearched + 1)
         return [gap for gap in (after_end, *self._gaps) if gap and gap.start <= unsearched]
-
-    def why_outdated(
-        self, deletions: Collection[int], cluster: rpc_pb2.ResponseHeader, unsearched: int
-    ) -> str:
-        """Say why keys may have had newer values than those that the revisions `deletions` deleted.
-        Return "" if all later changes of the cluster are known. The deletions are those that only
-        `last_deletions` has found; `unsearched` is as for `gaps`."""
-        if cluster.cluster_id != self._cluster_id:
-            return "the backup is of another cluster, or of this cluster before a restore"
-        # A cluster keeps its ID if it loses data, or is created again with the same settings.
-        if (
-            not self._is_newest_timeline
-            or self.last_revision > cluster.revision
-            or max(deletions) > unsearched
-        ):
-            return "the cluster's history doesn't continue this timeline of the backup"
-        for gap in self.gaps(unsearched):
-            if gap.start > min(deletions):
-                return f"the backup lacks the later changes of revisions {gap[0]} to {gap[-1]}"
-        return ""
 
     def _with_previous(self, deletions: Sequence[Entry]) -> list[kv_pb2.Event]:
         previous = self._log.previous(deletions)

@@ -38,7 +38,7 @@ from kvserver.tools.cli.arguments import (
     bad_arguments,
     expect_count,
 )
-from kvserver.tools.cli.output import Output
+from kvserver.tools.cli.output import Output, write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.applying import repeated_command
@@ -397,23 +397,27 @@ def undelete(
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
     revisions = {change.key: last_deletions[change.key].kv.mod_revision for change in changes}
     from_cluster = {revision for name, revision in revisions.items() if name in in_cluster}
-    from_backup = {revision for name, revision in revisions.items() if name not in in_cluster}
+    uses_backup = not revisions.keys() <= in_cluster.keys()
     export_advice = "The backup keeps the deleted values. Free up space, and run undelete again"
     if from_cluster:
         export_advice = _export_advice(arguments[0], from_cluster, leased)
     _require_room(connection, changes, export_advice)
-    for change in changes:
-        print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")
+    write_lines(
+        f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}"
+        for change in changes
+    )
     require_writable(connection, changes)
-    doubt = ""
-    if stored and from_backup:
-        doubt = stored.why_outdated(from_backup, existing.header, unsearched)
-    if doubt:
-        click.echo(f"Warning: values from the backup may be outdated, because {doubt}", err=True)
+    if uses_backup:
+        click.echo(
+            "Warning: values from the backup may be outdated, if it lacks later changes of these "
+            "keys, or if the cluster was restored or created again since",
+            err=True,
+        )
         if not yes and not os.isatty(0):
             raise CommandFailed("nothing was restored. To restore these values anyway, add --yes")
     count = f"{len(changes)} {'key' if len(changes) == 1 else 'keys'}"
-    if (prefix or doubt) and not yes and not click.confirm(f"Restore {count}?", default=not doubt):
+    needs_consent = (prefix or uses_backup) and not yes
+    if needs_consent and not click.confirm(f"Restore {count}?", default=not uses_backup):
         return
     advice = f"To restore the others, run this command:\n  {repeated_command()}"
     if from_cluster:
@@ -430,7 +434,10 @@ def _gap_advice(gaps: Sequence[range], key: str, is_prefix: bool, url: str, time
     if timeline:
         command += ["--timeline", str(timeline)]
     lines = "".join(f"\n  {shlex.join(command)} --rev {gap.start - 1}" for gap in gaps)
-    return f". The deletion may be among the missing changes. To read the state before them:{lines}"
+    return (
+        ". The deletion may be among the missing changes. A snapshot may still have some of them, "
+        f"so try the revisions in `kvctl backup list`. To read the state before them:{lines}"
+    )
 
 
 def _export_advice(prefix: str, deletion_revisions: set[int], leased: Leased) -> str:
