@@ -9,14 +9,14 @@ import pytest
 from tests.support.mistakes.steps import run_history
 
 SEEDS = {
-    "emptied founder": 0,
-    "restore": 3,
-    "forced start": 6,
-    "forgotten flag": 13,
-    "emptied majority": 31,
-    "emptied founder and lagging member": 45,
+    "disk that comes back": 0,
+    "restores": 3,
+    "forgotten flag": 6,
+    "restore and forced start": 13,
+    "emptied member": 31,
+    "removal and lost disk": 27,
 }
-"""Histories that each need another safeguard, by the mistake that they make."""
+"""Histories with different mistakes."""
 
 
 @pytest.mark.parametrize("seed", SEEDS.values(), ids=SEEDS.keys())
