@@ -162,9 +162,11 @@ def _parse_json(text: str, line: int) -> Any:
         )
     except json.JSONDecodeError as error:
         problem = error.msg
+        # Python reports a trailing comma at the bracket or, from 3.13 on, at the comma.
+        rest = text[len(text[: error.pos].rstrip().removesuffix(",")) :]
         if text.startswith(("//", "/*", "#"), error.pos):
             problem = JSON_COMMENT
-        elif text.startswith(("}", "]"), error.pos) and text[: error.pos].rstrip().endswith(","):
+        elif re.match(r"\s*,\s*[}\]]", rest):
             problem = "JSON doesn't allow a comma after the last item"
         raise KeyFileError(
             f"line {line + error.lineno - 1}: invalid JSON in column {error.colno}: {problem}"
