@@ -37,6 +37,7 @@ MORE = {
     "key_tree": TREE_CALLS_MAX,
     "key_search": TREE_CALLS_MAX,
     "delete_keys": CALLS_MAX + 2,
+    "revision": CALLS_MAX + 4,  # polls the members, to say why an author is missing
     "key_history": CALLS_MAX + VERSIONS_MAX,
     "history": CALLS_MAX + PAGE_ROWS_MAX,
     "watch": 2 * CALLS_MAX,  # for two ranges
