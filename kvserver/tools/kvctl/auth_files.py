@@ -86,13 +86,12 @@ def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     "users and roles stay as they are, unless you add --prune. Use - for standard input.",
 )
 @Switch.option("--prune", help="delete the other users except root, and empty the other roles")
-@Switch.option("--diff", help="has no effect, because the preview already shows every change")
 @apply_options(
     "the exact number of users that --prune deletes; required if they are more than half of all "
     "users"
 )
 def import_auth(
-    settings: CtlSettings, arguments: tuple[str, ...], prune: bool, diff: bool, apply: ApplyOptions
+    settings: CtlSettings, arguments: tuple[str, ...], prune: bool, apply: ApplyOptions
 ) -> None:
     expect_count(arguments, 1, "auth import needs one file, or - for standard input")
     [name] = arguments
