@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.db import DataError, OperationalError
 from django.http import HttpRequest, HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
 from django.utils.deprecation import MiddlewareMixin
+from django_htmx.http import HttpResponseClientRedirect
 
 from console.audit_log import note_refusal
 from console.cluster_api import (
@@ -132,6 +134,15 @@ def _texts_and_status(request: HttpRequest, error: ClusterError) -> tuple[dict[s
     return {"headline": headline, "explanation": explanation, "outcome": outcome}, status
 
 
+class AlreadyDone(Exception):
+    """Raised by a confirmation that has nothing left to do, for example after Back or in a second
+    tab. The middleware redirects to the page `url`, and shows `notice` there."""
+
+    def __init__(self, notice: str, url: str) -> None:
+        self.notice = notice
+        self.url = url
+
+
 class FailedAttempt(Exception):
     """A `ClusterError` with the arguments of its error page."""
 
@@ -210,6 +221,11 @@ class ErrorPagesMiddleware(MiddlewareMixin):
     """Shows an error page for the errors that views don't handle."""
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        if isinstance(error, AlreadyDone):
+            messages.info(request, error.notice)
+            if request.headers.get("HX-Request"):  # or htmx would show the page in the dialog
+                return HttpResponseClientRedirect(error.url)
+            return redirect(error.url)
         if isinstance(error, PermissionDenied):
             note_refusal(request, str(error), getattr(request, "cluster", None))
             return permission_denied(request, error)
