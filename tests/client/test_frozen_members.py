@@ -14,7 +14,7 @@ from kvserver.client.errors import FAILOVER_CODES
 from kvserver.client.resumable_watch import Events, Progress, ResumableWatch, Resuming
 from kvserver.proto import rpc_pb2
 from tests.support.members.clusters import running_cluster
-from tests.support.members.servers import ServerProcess, kinds
+from tests.support.members.servers import ServerProcess, freeze, kinds
 
 GET = rpc_pb2.RangeRequest(key=b"k")
 WAIT_SECONDS_MAX = 120.0
@@ -48,7 +48,7 @@ class Frozen:
         self._pid = server.process.pid
 
     def __enter__(self) -> None:
-        os.kill(self._pid, signal.SIGSTOP)
+        freeze(self._pid)
 
     def __exit__(self, *_: object) -> None:
         os.kill(self._pid, signal.SIGCONT)

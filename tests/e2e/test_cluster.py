@@ -28,7 +28,7 @@ from tests.support.members.clusters import (
     cluster_of,
     retry_during_elections,
 )
-from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, wait_until
+from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, freeze, wait_until
 
 STRICT = ("--heartbeat-interval=50", "--election-timeout=500", "--bcrypt-cost=4")
 QUICK = (*STRICT, "--strict-reconfig-check=false")
@@ -363,7 +363,7 @@ def test_leader_without_possible_successor_stops_on_sigterm(calm: Cluster) -> No
     """A supervisor's grace period starts at SIGTERM and includes the leadership transfer."""
     leader, followers = calm.roles()
     for follower in followers:
-        os.kill(follower.process.process.pid, signal.SIGSTOP)
+        freeze(follower.process.process.pid)
     try:
         assert leader.process.terminate(SECONDS_MAX) == STOPPED
     finally:
@@ -568,7 +568,7 @@ def test_paused_leader_steps_down_and_discards_uncommitted_writes(cluster: Clust
     leader, followers = cluster.roles()
     leader.put(b"k", b"old")
     options = {"timeout": 2 * SECONDS_MAX}
-    os.kill(leader.process.pid, signal.SIGSTOP)
+    freeze(leader.process.pid)
     frozen_read = leader.kv.Range.future(rpc.RangeRequest(key=b"k"), **options)
     frozen_write = leader.kv.Put.future(rpc.PutRequest(key=b"lost", value=b"x"), **options)
     cluster.leader(followers)

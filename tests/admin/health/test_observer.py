@@ -15,7 +15,7 @@ from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.members.clusters import running_cluster
-from tests.support.members.servers import ETCD, wait_until
+from tests.support.members.servers import ETCD, freeze, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +29,7 @@ def test_observer_waits_only_once_for_a_paused_member_and_notices_its_return(
     with running_cluster(ETCD, tmp_path) as [server], closing(server.client()) as client:
         observer = Observer(client)
         wait_until(lambda: observer.observe(SECONDS_MAX).has_quorum, SECONDS_MAX, "it responds")
-        os.kill(server.pid, signal.SIGSTOP)
+        freeze(server.pid)
         wait_until(lambda: not observer.observe(0.2).members[0].status, SECONDS_MAX, "it is paused")
 
         [member] = observer.observe(FOREVER).members

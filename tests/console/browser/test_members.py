@@ -18,7 +18,7 @@ from kvserver.testing.ports import free_port
 from tests.console.support.browser import Visit, expect_facts, expect_state, visit
 from tests.console.support.serving import ServeProcess, console_for
 from tests.support.members.clusters import join, running_cluster
-from tests.support.members.servers import KEYDECK, ServerProcess
+from tests.support.members.servers import KEYDECK, ServerProcess, freeze
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +71,7 @@ def test_overview_shows_a_member_that_fails_and_returns(tab: Visit, three) -> No
 
 def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
     page = tab.page
-    os.kill(three[1].pid, signal.SIGSTOP)
+    freeze(three[1].pid)
     try:
         tab.open("/c/local")
         assert_down(page, "m1")

@@ -63,6 +63,13 @@ def wait_until(
     raise AssertionError(f"not within {seconds_max} s: {what}")
 
 
+def freeze(pid: int) -> None:
+    """Suspend a child process, and wait until all its threads have stopped. On a busy machine, etcd
+    can still answer a request after SIGSTOP was sent."""
+    os.kill(pid, signal.SIGSTOP)
+    os.waitpid(pid, os.WUNTRACED)
+
+
 @dataclass
 class ServerProcess(MemberProcess):
     """One etcd or Keydeck member, with clients for it."""

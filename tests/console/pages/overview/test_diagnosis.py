@@ -7,9 +7,7 @@ on the way it must not report a lost quorum unless that is expected.
 from __future__ import annotations
 
 import json
-import os
 import re
-import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -40,7 +38,14 @@ from tests.console.support.pages import fact, select, states
 from tests.support.access.certificates import Authority
 from tests.support.members.clusters import CALM, cluster_of, running_cluster
 from tests.support.members.clusters import Cluster as Servers
-from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, kinds, program, wait_until
+from tests.support.members.servers import (
+    KEYDECK_COMMAND,
+    ServerProcess,
+    freeze,
+    kinds,
+    program,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("kind", kinds())]
 
@@ -201,7 +206,7 @@ def test_failing_members_are_diagnosed(
         tools.expect("member-not-started")
         cluster[0].remove(added.member.ID)
 
-        os.kill(third.pid, signal.SIGSTOP)
+        freeze(third.pid)
         tools.expect("member-down")
         third.kill()
         tools.expect("member-down")

@@ -35,7 +35,7 @@ from tests.console.support.pages import cell, plain, select, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.members.clusters import ClusterMember, running_cluster
 from tests.support.members.observations import health_of, responding
-from tests.support.members.servers import ServerProcess, kinds, wait_until
+from tests.support.members.servers import ServerProcess, freeze, kinds, wait_until
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -224,7 +224,7 @@ def test_stopped_member_does_not_delay_pages(
     assert browser.get("/c/three/keys").status_code == 200  # connects to all members
     process = three[number].process
     assert process
-    os.kill(process.pid, signal.SIGSTOP)
+    freeze(process.pid)
     try:
         for page in DATA_PAGES:
             response = browser.get(f"/c/three/{page.format(revision=revision)}", follow=True)
@@ -307,7 +307,7 @@ def test_only_the_first_page_load_waits_for_a_stopped_member_to_time_out(
     assert "3 of 3 healthy" in operations_page(browser, "overview", "three").text
     process = three[2].process
     assert process
-    os.kill(process.pid, signal.SIGSTOP)
+    freeze(process.pid)
     try:
         waits.clear()
         for name in OPERATIONS_PAGES:

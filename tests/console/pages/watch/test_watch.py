@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import html
 import json
@@ -528,7 +529,8 @@ def test_websocket_close_codes_are_in_the_application_range() -> None:
     assert all(4000 <= code <= 4999 for code in codes)
 
 
-async def test_accounts_have_separate_watch_limits(server, store, prefix) -> None:
+async def test_accounts_have_separate_watch_limits(server, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(consumer, "HELLO_SECONDS", 3600)
     session, start = await viewer(server), await start_of(store)
     other = await sync_to_async(
         lambda: session_of(make_account("vic", Cluster.objects.get(), Role.VIEWER))
@@ -537,6 +539,11 @@ async def test_accounts_have_separate_watch_limits(server, store, prefix) -> Non
     full = [socket(session, address) for _ in range(consumer.RANGES_OPEN_MAX_ACCOUNT // 8)]
     for connection in full:
         await connection.connect(timeout=SECONDS_MAX)
+    # A socket is accepted before its ranges are counted.
+    counted = consumer.WatchConsumer.ranges_open.total
+    await asyncio.to_thread(
+        wait_until, lambda: counted() == consumer.RANGES_OPEN_MAX_ACCOUNT, SECONDS_MAX, "all count"
+    )
     assert await closed_with(socket(session, "/ws/c/one/watch")) == 4529
     watch = await WatchClient(other, prefix).open(start)
     await watch.until(lambda w: 'data-live="on"' in w.text)
