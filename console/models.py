@@ -16,7 +16,7 @@ from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
 from django.contrib.sessions.models import Session
 from django.core.exceptions import ValidationError
 from django.db import models, transaction
-from django.utils.timezone import now
+from django.utils.timezone import localtime, now
 
 from console.domain.byte_text import is_plain
 from console.domain.roles import Role
@@ -461,6 +461,7 @@ class Snapshot(models.Model):
     class State(models.TextChoices):
         WRITING = "writing", "being written"
         VERIFIED = "verified", "verified"
+        DAMAGED = "damaged", "damaged"
         FAILED = "failed", "failed"
         REMOVED = "removed", "removed"
 
@@ -483,8 +484,13 @@ class Snapshot(models.Model):
 
     @property
     def name(self) -> str:
-        """The file name that pages, the audit log and downloads use."""
+        """The file name that links, the audit log and downloads use."""
         return f"{self.cluster.slug}-{self.taken_at:%Y%m%dT%H%M%SZ}-{self.pk}.db"
+
+    @property
+    def label(self) -> str:
+        """The time, in the user's zone, and the revision, by which pages name the snapshot."""
+        return f"{localtime(self.taken_at):%Y-%m-%d %H:%M:%S %Z} (revision {self.revision})"
 
 
 class Sample(models.Model):
