@@ -58,7 +58,7 @@ class SpaceResult(TypedDict, total=False):
     despite: list[str]
     """The IDs of the cluster's problems that the user has accepted."""
     expected: dict[str, int | None]
-    """The estimated file size after the job, by member ID. None means that it wasn't measured."""
+    """The estimated file size after the job, by member ID. It is None after a compaction."""
     learners: list[str]
     left_out: list[str]
     """The names of the learners, and of the voters, that the job doesn't defragment."""
@@ -74,20 +74,9 @@ class MemberSizes(TypedDict):
     quota: int
 
 
-class StoredReclaim(TypedDict):
-    """The fields of a `Reclaim` (maintenance/reclaim.py)."""
-
-    compacted: int
-    newest: int
-    live_bytes: int
-    history_bytes: int
-    steps: list[tuple[int, int]]
-
-
 class SizesResult(TypedDict, total=False):
     """The results of a size scan. Each step adds its own, so a stopped scan has only some."""
 
-    is_for_compaction: bool
     members: list[MemberSizes]
     revision: int
     """The revision at which the live keys were read."""
@@ -95,7 +84,6 @@ class SizesResult(TypedDict, total=False):
     newest: int
     read_to: int
     """The history after `compacted` was read up to this revision."""
-    reclaim: StoredReclaim
     leases: int
     depth: int
     """The number of path segments in the longest measured prefixes."""

@@ -1,8 +1,7 @@
 """Explains why a database is large, from the space used by each key prefix.
 
 Live keys are measured by reading all keys, and old versions by replaying the uncompacted history.
-Sizes are those of the records in the file (reclaim.py), so they can be compared with the file's
-size."""
+Sizes are those of the records in the file, so they can be compared with the file's size."""
 
 from __future__ import annotations
 
@@ -12,7 +11,6 @@ from datetime import datetime, timedelta
 
 from console.domain.byte_size import bytesize
 from console.domain.maintenance.plan import Sizes
-from console.domain.maintenance.reclaim import obsolete_bytes, record_bytes
 from console.domain.records import Event, Key
 from kvserver.admin.health.storage_checks import check_database, is_defragmenting_enough
 
@@ -29,6 +27,14 @@ keys."""
 FORECAST_SPAN_MIN = timedelta(hours=1)
 RECORDS_MIN = 100
 """Old versions and untouched keys are reported only if there are at least this many."""
+RECORD_OVERHEAD_BYTES = 60
+"""The bytes that the database stores for each version besides its key and value: the revision (17),
+the KeyValue's numbers (up to 25) and a bbolt element header (16)."""
+
+
+def record_bytes(key: bytes, value_bytes: int | None) -> int:
+    """The approximate size of a record in the database file."""
+    return RECORD_OVERHEAD_BYTES + len(key) + (value_bytes or 0)
 
 
 @dataclass(slots=True)
@@ -77,9 +83,10 @@ class PrefixUsage:
         self.writes += 1
         if event.prev is not None:
             self.old_versions += 1
+            self.old_bytes += record_bytes(event.key, event.prev.size_bytes)
         if event.is_delete:
             self.tombstones += 1
-        self.old_bytes += obsolete_bytes(event)
+            self.old_bytes += record_bytes(event.key, 0)
 
 
 def total(usages: Iterable[PrefixUsage]) -> PrefixUsage:

@@ -297,7 +297,7 @@ class FreeSpace(Worker):
         usable = [row.member for row in health.rows if row.is_usable]
         for member in sorted(usable, key=lambda m: m.is_learner):
             space = Space.of(member.status) if member.status else None
-            if space and space.stays_full(space.sizes.size_bytes):
+            if space and space.is_full:
                 advice = FULL_LEARNER if member.is_learner else MAKE_ROOM
                 raise Stopped(f"{member.label} is still {space.used_percent} % full. {advice}")
         for alarm in nospace_alarms(health):

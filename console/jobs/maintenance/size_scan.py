@@ -1,5 +1,4 @@
-"""The background job that measures how much database space each key prefix uses, and how much a
-compaction would free.
+"""The background job that measures how much database space each key prefix uses.
 
 The job reads all current (live) keys, and then replays the history since the last compaction. It
 stores the sums for each prefix as `PrefixSize` rows.
@@ -12,16 +11,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
-from typing import Any, cast
+from typing import Any
 
 from django.template.defaultfilters import pluralize
 
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
-from console.domain.job_data import JobStep, SizesResult, StoredReclaim
+from console.domain.job_data import JobStep, SizesResult
 from console.domain.maintenance.prefixes import Groups, rolled_up
-from console.domain.maintenance.reclaim import Reclaim, obsolete_bytes
-from console.domain.maintenance.sizes import PrefixUsage, total
+from console.domain.maintenance.sizes import PrefixUsage
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
 from console.jobs.worker import Stopped, Worker, stage, steps_of
@@ -148,7 +146,6 @@ class SizeScan(Worker):
         result["newest"] = newest
         result["compacted"] = compacted
         step["total"] = newest - max(compacted, 1)
-        reclaim = Reclaim(compacted, newest, total(self.groups.sums.values()).live_bytes)
         events = 0
         at = compacted + 1
         first = compacted + 1
@@ -158,7 +155,6 @@ class SizeScan(Worker):
             began = time.monotonic()
             for event in replayed:
                 self.groups.of(event.key).change(event)
-                reclaim.add(event.revision, obsolete_bytes(event))
                 events += 1
                 result["read_to"] = event.revision - 1
                 self.count(step, max(0, event.revision - first))
@@ -172,7 +168,6 @@ class SizeScan(Worker):
                 self.finish(step, f"read up to revision {read_to} of {newest}: scan limit reached")
                 return
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
-        result["reclaim"] = cast(StoredReclaim, asdict(reclaim))
         step["done"] = step["total"]
         self.finish(step, f"{events} change{pluralize(events)} since revision {max(1, compacted)}")
 

@@ -12,8 +12,7 @@ from django.template.defaultfilters import pluralize
 from django.urls import reverse
 from django_htmx.http import HTMX_STOP_POLLING
 
-from console.domain.cluster.verdict import FREE_SPACE
-from console.domain.job_data import SizesResult, SpaceResult
+from console.domain.job_data import SpaceResult
 from console.domain.maintenance.plan import Sizes
 from console.jobs.maintenance.free_space import TITLES
 from console.jobs.worker import steps_of
@@ -148,9 +147,6 @@ def _defragmentation_phase(job: Job, members: tuple[DisplayedStep, ...]) -> Phas
 def job_context(job: Job) -> dict[str, Any]:
     steps = displayed_steps(job)
     link_text, url_name = RESULT_LINKS.get(job.kind, ("", ""))
-    scan: SizesResult = job.result if job.kind == Job.Kind.SIZES else {}
-    if scan.get("is_for_compaction"):
-        link_text, url_name = FREE_SPACE
     state = job.state
     has_result = job.kind != Job.Kind.OPEN or state == Job.State.DONE
     return {

@@ -2,23 +2,18 @@
 
 - `Usage` describes the space that the databases use now.
 - `SpaceForm` validates the user's choice of a revision and of members.
-- `SpacePlan` predicts the effect of that choice, so that the user can see it before confirming.
-
-The bytes that a compaction frees are known only after a size scan, a job that reads the key history
-and measures it."""
+- `SpacePlan` describes the effect of that choice, so that the user can see it before confirming.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import cached_property
 
 from django import forms
 from django.http import HttpRequest
-from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied
-from console.domain.job_data import SizesResult
 from console.domain.maintenance.plan import (
     Sizes,
     being_defragmented,
@@ -27,20 +22,18 @@ from console.domain.maintenance.plan import (
     revision_text,
     stops_writes,
 )
-from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.space import Space
 from console.domain.paging import EVERYTHING
 from console.jobs.maintenance.free_space import nospace_alarms
-from console.models import Job
 from console.monitoring.sampler import Poll, sampler
 from console.web.access import ConsoleRequest
 from console.web.forms import Form, RevisionField
-from console.web.visibility import visible_jobs
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.model import Health, MemberHealth
 from kvserver.admin.leadership import must_hand_over, successor
 
-MEASUREMENT_AGE_MAX = timedelta(hours=1)
+ALREADY_COMPACTED = "already_compacted"
+"""The code of the form's error for a revision that has been compacted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,38 +49,17 @@ class RetainedHistory:
         return max(self.compacted, 1)
 
 
-def _measured_history(request: ConsoleRequest, retained: RetainedHistory) -> Reclaim | None:
-    """The result of a recent size scan, if the cluster still has the history that it measured."""
-    since = max(request.cluster.changed_at, now() - MEASUREMENT_AGE_MAX)
-    jobs = visible_jobs(request.cluster, request.user)
-    scan = jobs.filter(
-        kind=Job.Kind.SIZES, started_at__gte=since, result__has_key="reclaim"
-    ).first()
-    if scan is None:
-        return None
-    result: SizesResult = scan.result
-    reclaim = Reclaim(**result["reclaim"])
-    if reclaim.compacted != retained.compacted or reclaim.newest > retained.newest:
-        return None
-    return reclaim
-
-
 @dataclass(frozen=True)
 class Usage:
     """The space that a cluster's databases use.
 
     `quotas` maps the ID of each responding member to its quota in bytes. If the history can't be
-    read, `retained` is None and `unknown_because` is the reason.
-
-    `reclaim` says how many bytes a compaction frees, and is None without a recent size scan."""
+    read, `retained` is None and `unknown_because` is the reason."""
 
     poll: Poll
     quotas: dict[int, int]
     retained: RetainedHistory | None = None
     unknown_because: str = ""
-    reclaim: Reclaim | None = None
-    can_measure: bool = False
-    """Whether the history can be measured without delaying writes. That is false on etcd."""
 
     @classmethod
     def read(cls, request: ConsoleRequest) -> Usage:
@@ -98,11 +70,7 @@ class Usage:
             return cls(poll, quotas, None, "the console can't reach a quorum")
         try:
             newest, compacted = request.reader.retained(EVERYTHING)
-            retained = RetainedHistory(compacted, newest)
-            if request.reader.replay_delays_writes():
-                return cls(poll, quotas, retained)
-            reclaim = _measured_history(request, retained)
-            return cls(poll, quotas, retained, reclaim=reclaim, can_measure=True)
+            return cls(poll, quotas, RetainedHistory(compacted, newest))
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
@@ -117,16 +85,11 @@ class Usage:
         """Whether a NOSPACE alarm is active."""
         return bool(nospace_alarms(self.health))
 
-    @property
-    def is_all_measured(self) -> bool:
-        """Whether a size scan has measured the key history, and nothing was written since."""
-        return bool(self.reclaim and self.retained and self.reclaim.newest == self.retained.newest)
-
     def space_of(self, member: Member) -> Space | None:
         """Return the sizes of a member's database. If the member doesn't respond, return its last
-        known sizes, without the measured history."""
+        known sizes."""
         if member.status:
-            return Space(Sizes.of(member.status), self.quotas[member.id], self.reclaim)
+            return Space(Sizes.of(member.status), self.quotas[member.id])
         status = self.poll.last_status.get(member.id, member).status
         return Space.of(status) if status else None
 
@@ -167,13 +130,15 @@ class SpaceForm(Form):
             return 0
         if retained is None:
             raise forms.ValidationError(f"Can't compact, because {self._usage.unknown_because}.")
+        if revision <= retained.compacted:
+            text = f"The history is already compacted at {retained.compacted}."
+            raise forms.ValidationError(text, code=ALREADY_COMPACTED)
         if retained.newest <= retained.first:
             raise forms.ValidationError("There is no history to compact.")
-        if not retained.first < revision <= retained.newest:
-            text = f"Enter a revision from {retained.first + 1} to {retained.newest}."
-            if revision <= retained.compacted:
-                text = f"The history is already compacted at {retained.compacted}. {text}"
-            raise forms.ValidationError(text)
+        if revision > retained.newest:
+            raise forms.ValidationError(f"The newest revision is {retained.newest}.")
+        if revision == retained.first:
+            raise forms.ValidationError(f"There is no history before revision {revision}.")
         return revision
 
     def plan(self) -> SpacePlan | None:
@@ -233,55 +198,13 @@ class SpacePlan:
     @property
     def sizes(self) -> list[tuple[Member, int, int | None]]:
         """For each member: (member, file size now, upper bound on the size after the plan has run).
-        Sizes are in bytes. The bound is None if the compaction's effect wasn't measured."""
+        Sizes are in bytes. The bound is None if the plan compacts, which frees an unknown size."""
         sizes = []
         for member in self.members:
             if space := self.usage.space_of(member):
-                sizes.append((member, space.sizes.size_bytes, space.size_after_max(self.revision)))
+                after_bytes = None if self.revision else space.sizes.in_use_bytes
+                sizes.append((member, space.sizes.size_bytes, after_bytes))
         return sizes
-
-    @property
-    def compacted_bytes(self) -> int | None:
-        """The bytes that the compaction frees, or None if they weren't measured."""
-        return self.usage.fullest.freed_at(self.revision) if self.usage.fullest else None
-
-    @property
-    def is_gain_known(self) -> bool:
-        return self.compacted_bytes is not None
-
-    @property
-    def after_bytes(self) -> int:
-        """An upper bound on the largest database file after the plan has run, or 0 if unknown."""
-        return max((after or 0 for _, _, after in self.sizes), default=0)
-
-    @property
-    def after_percent(self) -> int:
-        """`after_bytes` as a percentage of the quota."""
-        return self.usage.fullest.percent(self.after_bytes) if self.usage.fullest else 0
-
-    @property
-    def after_bytes_min(self) -> int:
-        return self.usage.fullest.size_after_min(self.revision) if self.usage.fullest else 0
-
-    @property
-    def stays_full(self) -> bool:
-        """Whether the database stays full even if it shrinks to its smallest estimated size."""
-        return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes_min))
-
-    @property
-    def may_stay_full(self) -> bool:
-        """Whether the database stays full if it shrinks only to its largest estimated size."""
-        return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes))
-
-    @property
-    def should_measure(self) -> bool:
-        """Whether measuring the history is a better next step than this plan."""
-        usage = self.usage
-        if not usage.can_measure or usage.fullest is None or usage.is_all_measured:
-            return False
-        if self.revision:
-            return not self.is_gain_known
-        return usage.fullest.may_need_more_than_defragmenting
 
     @property
     def learners(self) -> list[str]:

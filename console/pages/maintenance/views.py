@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from operator import itemgetter
 from typing import Any
 
 from django.contrib import messages
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
-from django_htmx.http import HttpResponseClientRedirect
 
 from console.audit_log import etcdctl_for, note
 from console.domain.maintenance.preflight import MEANINGS, REMEDIES
@@ -32,13 +30,10 @@ JOBS_SHOWN = 8
 
 @allow(Role.OPERATOR)
 def maintenance(request: ConsoleRequest) -> HttpResponse:
-    """Show the space usage and a plan to free up space.
-
-    Until the user submits the form, the plan compacts only as much history as necessary."""
+    """Show the space usage and a plan to free up space. The default plan deletes no history."""
     usage = Usage.read(request)
-    proposed_revision = usage.fullest.proposed_revision() if usage.fullest else 0
-    proposal = {"defragment": "on", "revision": str(proposed_revision or "")}
-    form = SpaceForm(request, request.GET if "revision" in request.GET else proposal, usage=usage)
+    chosen = request.GET if "revision" in request.GET else {"defragment": "on"}
+    form = SpaceForm(request, chosen, usage=usage)
     return maintenance_page(request, usage, form)
 
 
@@ -58,30 +53,17 @@ def maintenance_page(request: ConsoleRequest, usage: Usage, form: SpaceForm) -> 
 def _suggestions(request: ConsoleRequest, usage: Usage) -> list[tuple[str, int]]:
     """Return compaction choices as (description of the kept history, revision), oldest first."""
     retained = usage.retained
-    if retained is None:
-        return []
-    fitting_revision = usage.fullest.fitting_revision() if usage.fullest else 0
-    choices = [("as much as fits", fitting_revision), *revisions_before(request.cluster)]
-    if usage.reclaim:  # set if a recent scan has measured the size of the history
-        choices.append(("changes since the measurement", usage.reclaim.newest))
-    choices = [
+    return [
         (text, revision)
-        for text, revision in choices
-        if retained.first < revision < retained.newest
+        for text, revision in revisions_before(request.cluster)
+        if retained and retained.first < revision < retained.newest
     ]
-    if retained.first < retained.newest:
-        choices.append(("current values only", retained.newest))
-    by_revision = itemgetter(1)
-    return sorted(choices, key=by_revision)
 
 
 @allow(Role.OPERATOR)
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the parts of the maintenance page that the browser refreshes by polling."""
     usage = Usage.read(request)
-    if "was_full" in request.GET and usage.retained and not usage.is_full:
-        # Reload the page, because it still proposes a compaction that is no longer needed.
-        return HttpResponseClientRedirect(page_url(request.cluster, "maintenance"))
     return render(request, "maintenance/_live.html", live_context(request, usage) | {"oob": True})
 
 

@@ -15,11 +15,11 @@ from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.maintenance.free_space import space_steps
 from console.models import Job
-from console.pages.maintenance.space_plan import SpaceForm, SpacePlan, Usage
+from console.pages.maintenance.space_plan import ALREADY_COMPACTED, SpaceForm, SpacePlan, Usage
 from console.pages.maintenance.views import maintenance_page
 from console.web.access import WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import plain
+from console.web.errors import AlreadyDone, plain
 from console.web.forms import Form
 from console.web.key_urls import page_url
 from console.web.layout import page_context
@@ -45,6 +45,9 @@ def free_space(request: WriteRequest) -> HttpResponse:
     usage = Usage.read(request)
     form = SpaceForm(request, request.POST if is_posted else request.GET, usage=usage)
     plan = form.plan()
+    # A POST gets an error instead, because the defragmentation that it may ask for doesn't run.
+    if not is_posted and form.has_error("revision", ALREADY_COMPACTED):
+        raise AlreadyDone(str(form.errors["revision"][0]), page_url(request.cluster, "maintenance"))
     if plan is None:  # for example, the history was compacted after the plan was chosen
         messages.error(request, f"Nothing was changed. {next(iter(form.errors.values()))[0]}")
         return maintenance_page(request, usage, form)

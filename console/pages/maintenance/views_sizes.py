@@ -48,12 +48,6 @@ SORTS = {
 }
 
 
-class ScanForm(Form):
-    """`for_compaction` is set if the user starts the scan to plan a compaction."""
-
-    for_compaction = forms.BooleanField(required=False)
-
-
 class ReportForm(Form):
     """The links above the report. An invalid value is replaced by the default."""
 
@@ -82,11 +76,9 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
 
 
 def _start_scan(request: ConsoleRequest) -> HttpResponse:
-    given = ScanForm.posted(request).cleaned_or_raise()
-    result = SizesResult(is_for_compaction=given["for_compaction"])
     steps = stages(has_history=not request.reader.replay_delays_writes())
     try:
-        job = worker.create(request, Job.Kind.SIZES, steps, result=result)
+        job = worker.create(request, Job.Kind.SIZES, steps)
     except worker.Busy:
         text = "Wait for it to finish. You can follow its progress under Maintenance."
         return plain(request, "A scan is already running", text, 409)

@@ -183,13 +183,9 @@ def test_size_analysis_shows_why_a_database_is_large(tab: Visit, store) -> None:
     expect(page.locator("#prefixes")).not_to_contain_text("/big/hot/")
     page.get_by_role("link", name="Free up space…").first.click()
     expect(page.locator("h1")).to_have_text("Maintenance")
-    store.put(b"/big/hot/key", b"newer than the scan")
-    page.reload()
-    page.get_by_role("button", name="Measure again").click()
-    expect_job(page)
-    page.get_by_role("link", name="Free up space…").click()
+    newest = store.put(b"/big/hot/key", b"newer than the page")
     page.get_by_role("link", name="current values only").click()
-    expect(page.locator("[data-fact=compacted]")).to_contain_text("iB")
+    expect(page.locator("#outcome a")).to_contain_text(f"Compact at {revision_text(newest)}")
 
 
 def save_a_snapshot(tab: Visit) -> None:

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from django.test import Client as Browser
 
 from console.cluster_api import Writer, maintenance
 from console.cluster_api.client_pool import clients
-from console.cluster_api.member_metrics import member_metrics
-from console.domain.maintenance.reclaim import Reclaim
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
+from console.monitoring.sampler import Poll
 from console.pages.maintenance.space_plan import Usage
 from kvserver.admin.health import observer
 from kvserver.admin.health.facts import MemberStatus
@@ -23,11 +21,12 @@ from kvserver.admin.health.metrics import Metrics
 from kvserver.client import CallFailed, Client
 from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import clear_sampler_cache, member
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import errors, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
 from tests.support.members.clusters import CALM, running_cluster
+from tests.support.members.observations import health_of, responding
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 from tests.support.tiers import sampled
 
@@ -65,16 +64,6 @@ def fill(server: ServerProcess) -> None:
     with closing(server.client()) as client, pytest.raises(CallFailed, match="space exceeded"):
         for _ in range(PUTS_MAX):
             Store(client).put(b"/blob", VALUE)
-
-
-def measure(browser: Browser) -> None:
-    """Press "Measure the history". The finished job must lead back to the page."""
-    page = browser.get(PAGE)
-    assert select(page, "button[form=measure]")
-    [form] = select(page, "#measure")
-    job_page = browser.post(form["action"], {"for_compaction": "yes"}, follow=True)
-    assert select(job_page, f"#job[data-state=done] a[href='{PAGE}']")
-    clear_sampler_cache()
 
 
 def confirmation(browser: Browser, **fields: object):
@@ -118,64 +107,52 @@ def test_revision_outside_the_history_is_rejected(as_operator, text: str) -> Non
     assert not Job.objects.exists()
 
 
-@pytest.mark.integration
-def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp_path) -> None:
-    with running_cluster(KEYDECK, tmp_path, flags=QUOTA) as [server]:
-        fill(server)
-        browser = operator_of(server)
-        [live] = select(browser.get(PAGE), "#live")
-        assert "HX-Redirect" not in browser.get(live["hx-get"])
-        with closing(server.client()) as client:
-            client.compact(client.range(b"/blob").header.revision)
-        wait_until(lambda: "HX-Redirect" in browser.get(live["hx-get"]), 60, "the page reloads")
-        [live] = select(browser.get(PAGE), "#live")
-        assert "HX-Redirect" not in browser.get(live["hx-get"])
+@pytest.mark.also_on_etcd
+def test_finished_compaction_leads_back_to_maintenance(as_operator, store, prefix) -> None:
+    revision = [store.put(prefix, VALUE) for _ in range(2)][-1]
+    fields = {"revision": revision, "defragment": "on"}
+    page = as_operator.get(CONFIRMATION, fields)
+    assert confirm(as_operator, page).state == "done"
+    back = as_operator.get(CONFIRMATION, fields, follow=True)
+    assert back.redirect_chain == [(PAGE, 302)] and not errors(back)
+    notices = [(message.level_tag, str(message)) for message in back.context["messages"]]
+    assert notices == [("info", f"The history is already compacted at {revision}.")]
+    # A second tab must learn that its defragmentation didn't run.
+    again = as_operator.post(CONFIRMATION, hidden(page.text.partition("<main")[2]))
+    assert again.status_code == 422 and Job.objects.count() == 1
 
 
-@pytest.mark.integration
-def test_measured_gain_is_close_to_what_a_compaction_frees(db, tmp_path) -> None:
-    """A few keys have most of the current bytes, and one has all of the history."""
-    with running_cluster(KEYDECK, tmp_path) as [server], closing(server.client()) as client:
-        store = Store(client)
-        for batch in range(200):
-            store.put_all({b"/devices/%d-%d" % (batch, n): bytes(300) for n in range(20)})
-        for number in range(3):
-            store.put(b"/large/%d" % number, bytes(1_000_000))
-        written = [store.put(b"/blob", VALUE) for _ in range(150)]
-
-        def in_use_bytes() -> int:
-            store.client.defragment()
-            return store.client.status().dbSizeInUse
-
-        browser = operator_of(server)
-        for revision in (written[50], written[100], written[-1]):
-            before = in_use_bytes()
-            measure(browser)
-            freed_bytes = confirmation(browser, revision=revision).context["plan"].compacted_bytes
-            store.client.compact(revision, physical=True)
-            assert freed_bytes == pytest.approx(before - in_use_bytes(), rel=0.1)
-
-
-def test_gain_is_shown_only_for_the_history_that_was_measured(as_operator, store, prefix) -> None:
-    def is_shown(revision: int) -> bool:
-        page = confirmation(as_operator, revision=revision, defragment="on")
-        return bool(select(page, "[data-fact=compacted]"))
-
+def test_link_to_current_values_follows_later_writes(as_operator, store, prefix) -> None:
     store.compact(store.put(prefix, VALUE))
-    first = store.put(prefix, VALUE)
-    second = store.put(prefix, VALUE)
-    assert not is_shown(second)
-    measure(as_operator)
-    assert not is_shown(store.put(prefix, VALUE))
-    assert is_shown(second)
-    store.compact(first)
-    assert not is_shown(second)
+    link = select(as_operator.get(PAGE), ".suggestions a")[-1]["href"]
+    assert errors(as_operator.get(link)) == {"revision"}
+    newest = store.put(prefix, VALUE)
+    assert as_operator.get(link).context["plan"].revision == newest
+    too_new = as_operator.get(PAGE, {"revision": newest + 1})
+    assert f"The newest revision is {newest}." in too_new.text
 
 
-def test_history_is_not_subtracted_from_the_last_known_size_of_a_member_that_is_down() -> None:
-    down = member(2, up=False)
-    poll = SimpleNamespace(last_status={down.id: member(2)})
-    assert Usage(poll, {}, reclaim=Reclaim(0, 9)).space_of(down).reclaim is None
+def test_refreshed_bar_and_figure_show_the_same_free_pages(as_operator, monkeypatch) -> None:
+    for free_mib in (3, 1):
+        sizes = {"db_size_bytes": 8 * 2**20, "db_in_use_bytes": (8 - free_mib) * 2**20}
+        usage = Usage(Poll(health_of([responding(1, **sizes)]), {}, {}), {1: 0})
+        monkeypatch.setattr(Usage, "read", lambda request, usage=usage: usage)
+        live = as_operator.get(f"{PAGE}/live")
+        figure = text_of(live, "[hx-swap-oob] [data-fact=free-pages]")
+        assert figure.startswith(f"{free_mib}.0")
+        assert f"Free pages {figure}" in text_of(live, ".legend")
+        assert text_of(as_operator.get(PAGE), "#free #free-pages b") == figure
+
+
+def test_stored_scan_for_a_compaction_still_opens(as_operator) -> None:
+    as_operator.post(f"{PAGE}/sizes")
+    job = Job.objects.get()
+    reclaim = {"compacted": 0, "newest": 9, "live_bytes": 1, "history_bytes": 5, "steps": [[9, 5]]}
+    job.result |= {"is_for_compaction": True, "reclaim": reclaim}
+    job.save()
+    page = as_operator.get(f"{PAGE}/jobs/{job.pk}")
+    assert select(page, f"#job[data-state=done] a[href='{PAGE}/sizes']")
+    assert [as_operator.get(url).status_code for url in (PAGE, f"{PAGE}/sizes")] == [200, 200]
 
 
 def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator) -> None:
@@ -185,7 +162,7 @@ def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator
 
 
 @pytest.mark.integration
-def test_database_full_of_current_values_is_not_compacted_before_keys_are_deleted(
+def test_database_full_of_current_values_accepts_writes_only_after_keys_are_deleted(
     db, tmp_path: Path, monkeypatch
 ) -> None:
     """The quota is missing from the status, as it is before etcd 3.6."""
@@ -202,24 +179,13 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
         server.start()
         fill(server)
         browser = operator_of(server)
-        assert texts(browser.get(PAGE), "#free .primary") == ["Measure the history"]
-        assert "may-stay-full" in states(browser.get(PAGE))
-        measure(browser)
-        page = browser.get(PAGE)
-        assert "stays-full" in states(page)
-        assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
-        with monkeypatch.context() as patch:
-            patch.setattr("console.cluster_api.reader.QUOTA", "missing")
-            patch.setattr(member_metrics, "added_to", lambda members, _: members)
-            clear_sampler_cache()
-            page = browser.get(PAGE)
-        assert "quota-unknown" in states(page) and not select(page, "[data-fact=compacted]")
+        assert texts(browser.get(PAGE), "#free .primary") == ["Defragment m0…"]
+        job = confirm(browser, confirmation(browser, defragment="on", revision="now"))
+        assert job.state == "stopped" and "delete keys" in job.detail
 
         with closing(server.client()) as client:
             client.delete(b"/blob/", prefix=True)
-            assert "needs-deletions" not in states(browser.get(PAGE))
-            measure(browser)
-            job = confirm(browser, confirmation(browser))
+            job = confirm(browser, confirmation(browser, defragment="on", revision="now"))
             assert [step["state"] for step in job.steps] == ["done"] * 4, job.steps
             Store(client).put(b"/after", VALUE)
 
@@ -236,12 +202,7 @@ def test_full_database_with_a_member_down_accepts_writes_again(
         servers[2].kill()
         browser = operator_of(*servers)
         assert len(texts(browser.get(PAGE), "#databases > li")) == 3
-        if kind == KEYDECK:
-            measure(browser)
-            page = confirmation(browser)
-        else:
-            _, newest = browser.get(PAGE).context["suggestions"][-1]
-            page = confirmation(browser, defragment="on", revision=newest)
+        page = confirmation(browser, defragment="on", revision="now")
         effect = "keeps-serving" if kind == KEYDECK else "stops-writes"
         assert {"left-out", effect, "disarms"} <= set(states(page))
         # On etcd, a fourth point announces the transfer of the leadership.

@@ -11,8 +11,15 @@ from django.utils.timezone import now
 from console.cluster_api import ClusterError, Compacted, Reader, TooLarge, walk
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.plan import Sizes
-from console.domain.maintenance.reclaim import record_bytes
-from console.domain.maintenance.sizes import FileSizes, PrefixUsage, bar, findings, forecast, total
+from console.domain.maintenance.sizes import (
+    FileSizes,
+    PrefixUsage,
+    bar,
+    findings,
+    forecast,
+    record_bytes,
+    total,
+)
 from console.domain.records import Event, History, Key
 from console.domain.roles import Role
 from console.jobs import runner as work
@@ -348,8 +355,6 @@ def test_size_analysis_of_etcd_reads_no_history(cluster, olga, store, prefix, mo
     page = browser.get(reverse("sizes", args=["one"]))
     assert "not-measured" in states(page) and "partly-scanned" not in states(page)
     assert cell(page.text, "Live") and not cell(page.text, "History")
-    page = browser.get(reverse("maintenance", args=["one"]), {"revision": store.revision()})
-    assert "not-measured" in states(page) and 'form="measure"' not in page.text
 
 
 def test_size_analysis_of_a_real_cluster_reports_usage_by_prefix(
