@@ -11,6 +11,7 @@ or on a member that has lost its data, anyone may be able to become root."""
 from __future__ import annotations
 
 from django.db.models import QuerySet
+from django.urls import resolve, reverse
 
 from console.models import Account, Cluster, Job
 
@@ -24,3 +25,11 @@ def sees_all_results(cluster: Cluster, account: Account | None) -> bool:
 def visible_jobs(cluster: Cluster, account: Account | None) -> QuerySet[Job]:
     jobs = Job.objects.filter(cluster=cluster)
     return jobs if sees_all_results(cluster, account) else jobs.filter(account=account)
+
+
+def may_open(cluster: Cluster, account: Account, route: str) -> bool:
+    """Whether the access rule of a cluster's page admits the account, so that it gets a link."""
+    rule = resolve(reverse(route, args=[cluster.slug])).func.access_rule  # type: ignore[attr-defined]
+    role = account.role_on(cluster)
+    has_role = role is not None and role >= rule.who
+    return has_role and (not rule.all_keys or sees_all_results(cluster, account))

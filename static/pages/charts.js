@@ -48,7 +48,7 @@
     while (text.length > 1 && ctx.measureText(text).width > width) text = `${text.slice(0, -2)}…`;
     return text;
   }
-  /** Mark the events, and shade critical ones. Above the chart, name as many as fit, problems first. */
+  /** Mark the events, and shade the periods. Above the chart, name as many as fit, problems first. */
   function drawEvents(plot) {
     const { ctx, bbox } = plot;
     const right = bbox.left + bbox.width;
@@ -60,7 +60,7 @@
     ctx.textBaseline = "bottom";
     const events = timeline.events.filter((event) => event.until >= timeline.span.first);
     const ratio = uPlot.pxRatio;
-    for (const kind of ["danger", "gap"]) {
+    for (const kind of ["warn", "gap"]) {
       ctx.beginPath(); // one path, so that periods that overlap don't get darker
       for (const { first, until } of events.filter((event) => event.kind === kind))
         ctx.rect(x(first), bbox.top, x(until) - x(first), bbox.height);

@@ -20,8 +20,6 @@ from kvserver.admin.health.finding_ids import FindingId
 
 EVENTS_MAX = 60
 """The maximum number of events of each kind. The newest events are kept."""
-ALERT_DELAY_SECONDS = 30
-"""How long after a failed sample the alert about the same problem may begin."""
 MAINTENANCE_FILTER = (
     Q(action__in=("compact", "disarm alarm", "move leader")) | Q(action__contains=" member")
 ) & Q(outcome__in=(AuditRow.Outcome.DONE, AuditRow.Outcome.SENT))
@@ -30,6 +28,7 @@ MAINTENANCE_FILTER = (
 @dataclass(frozen=True, slots=True)
 class Event:
     """A moment or a period that is marked on the charts. `first` and `until` are Unix times.
+    Periods come from samples, and are only as exact as the interval between them.
 
     `kind` is "danger" or "warn" for a problem, "info" for maintenance, "leader" for a leader
     change, and "gap" for a period without samples. The kind "omitted" is only for the list of
@@ -40,9 +39,6 @@ class Event:
     kind: str
     name: str
     detail: str = ""
-    is_ongoing: bool = False
-    is_estimated: bool = False
-    """Whether the period is only as exact as the interval between samples."""
 
     @property
     def is_problem(self) -> bool:
@@ -54,27 +50,19 @@ class Event:
 
 
 def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
-    """The alerts that fired at any time between two Unix times."""
+    """The alerts that fired at any time between two Unix times. Each is marked as a moment, because
+    an alert resolves some time after its problem has ended."""
     alerts = cluster.alerts.filter(fired_at__isnull=False, started_at__lte=_time(until + 1))
     alerts = alerts.exclude(resolved_at__lt=_time(first)).order_by("-started_at")
-    events = [
-        Event(
-            int(alert.started_at.timestamp()),
-            int(alert.resolved_at.timestamp()) if alert.resolved_at else until,
-            _alert_kind(alert),
-            _alert_label(alert),
-            is_ongoing=alert.resolved_at is None,
-        )
-        for alert in alerts[: EVENTS_MAX + 1]
-    ]
+    events = []
+    for alert in alerts[: EVENTS_MAX + 1]:
+        second = int(alert.started_at.timestamp())
+        events.append(Event(second, second, _alert_kind(alert), _alert_label(alert), "alert"))
     return _newest(events, "alerts")
 
 
-def outage_events(
-    rows: QuerySet[Sample], samples: Sequence[SlotSample], alerts: Sequence[Event]
-) -> list[Event]:
-    """Return the periods in which a member didn't respond, except planned absences and those for
-    which one of `alerts` started at about the same time.
+def outage_events(rows: QuerySet[Sample], samples: Sequence[SlotSample]) -> list[Event]:
+    """Return the periods in which a member didn't respond, except planned absences.
 
     The times come from the stored samples (`rows`), because a slot can be hours long."""
     names = {sample.member: sample.name for sample in samples if sample.is_up}
@@ -82,14 +70,11 @@ def outage_events(
     failed_rows = rows.filter(is_up=False, is_planned_absence=False, member__in=names)
     for member, second, seconds in failed_rows.values_list("member", "second", "grain_seconds"):
         missed[member].append((second, seconds))
-    outages = []
-    for member, periods in missed.items():
-        sampled_seconds = dict(periods)
-        for first, until in runs(periods):
-            margin = sampled_seconds[first] + ALERT_DELAY_SECONDS
-            if not any(abs(alert.first - first) <= margin for alert in alerts):
-                name = f"No response from {names[member]}"
-                outages.append(Event(first, until, "warn", name, is_estimated=True))
+    outages = [
+        Event(first, until, "warn", f"No response from {names[member]}")
+        for member, periods in missed.items()
+        for first, until in runs(periods)
+    ]
     return _newest(outages, "outages")
 
 
@@ -97,7 +82,7 @@ def gap_events(samples: Sequence[SlotSample], span: TimeSpan) -> list[Event]:
     """Return the periods without samples."""
     missing = set(span.slots[1:-1]) - {sample.second for sample in samples}
     periods = runs((second, span.slot_seconds) for second in missing)
-    gaps = [Event(*period, "gap", "Not measured", is_estimated=True) for period in periods]
+    gaps = [Event(*period, "gap", "Not measured") for period in periods]
     return _newest(gaps, "periods without samples")
 
 

@@ -37,7 +37,9 @@ from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import page_url
 from console.web.layout import page_context
+from console.web.visibility import may_open
 from kvserver.admin.health.latency_checks import SLOW_SECONDS
+from kvserver.admin.health.model import Finding
 from kvserver.admin.health.storage_checks import FREE_SHARE_MAX, QUOTA_SHARE_MAX
 
 SPANS = {
@@ -155,7 +157,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     poll = sampler.latest(with_stored_user(cluster) if cluster.is_monitored else cluster)
     slot_samples = _with_removed_marked(samples(cluster, span), poll)
     events = alert_events(cluster, first, until)
-    events += outage_events(_rows_in(cluster, span), slot_samples, events)
+    events += outage_events(_rows_in(cluster, span), slot_samples)
     events += gap_events(slot_samples, span) + change_events(cluster, span)
     events.sort(key=lambda event: -event.first)
     growth_limit = 0 if poll and poll.health.is_growth_bounded else _quota_bytes(slot_samples)
@@ -185,13 +187,16 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
         "events": events,
         "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
         "has_gaps": any(event.kind == "gap" for event in events),
-        # Each item is (finding, link text, name of the linked view).
-        "findings": [
-            (finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings if includes_now
-        ],
+        "findings": [(each, *_link(request, each)) for each in findings if includes_now],
         "is_sampled": cluster.is_monitored,
         "has_samples": len({sample.second for sample in slot_samples}) > 1,
     }
+
+
+def _link(request: ConsoleRequest, finding: Finding) -> tuple[str, str]:
+    """Return the link text and the URL name of the page about `finding` for this account."""
+    text, page = LINKS.get(finding.id, MEMBERS)
+    return (text, page) if may_open(request.cluster, request.user, page) else MEMBERS
 
 
 def _span_of(cluster: Cluster, first: int, until: int, *, now: int, is_zoomed: bool) -> TimeSpan:

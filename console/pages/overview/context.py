@@ -13,7 +13,7 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll
 from console.monitoring.summary import verdict_of
-from console.web.visibility import sees_all_results
+from console.web.visibility import may_open, sees_all_results
 from kvserver.admin.health.facts import Server
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.latency_checks import SLOW_WRITE_FINDINGS
@@ -93,10 +93,12 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
     health = poll.health
     rows = [member_row(row, poll) for row in health.rows]
     current_statuses = [row.shown for row in rows if row.shown and not row.is_stale]
+    verdict = verdict_of(cluster, poll)
     return {
         **account_context(cluster, account),
         "health": health,
-        "verdict": verdict_of(cluster, poll),
+        "verdict": verdict,
+        "may_repair": bool(verdict.page) and may_open(cluster, account, verdict.page),
         "rows": rows,
         "largest": max(current_statuses, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,

@@ -88,6 +88,19 @@ def test_no_failure_is_tolerated_if_only_a_quorum_is_running_behind_a_tunnel(
     assert "Writes may stop if another member fails." in page
 
 
+@pytest.mark.parametrize("role", [Role.VIEWER, Role.OPERATOR])
+def test_link_to_free_up_space_is_only_for_those_who_may_open_it(fake, role: Role) -> None:
+    sizes = {"db_size_bytes": 90, "db_in_use_bytes": 90, "db_quota_bytes": 100}
+    fake.members = [responding(number, **sizes) for number in (1, 2, 3)]
+    record(fake.cluster, fake.poll().health, int(time()) - 20)
+    fake.sample()
+    browser = browser_of(make_account("kim", fake.cluster, role))
+    for url in ("/c/far", reverse("over_time", args=["far"])):
+        page = browser.get(url).text
+        assert "90 % of its quota" in page, url
+        assert ("Free up space…" in page) == (role is Role.OPERATOR), url
+
+
 def test_member_is_not_blamed_for_the_problem_of_a_member_with_the_same_name() -> None:
     health = health_of([responding(1), responding(3), silent(4, name="m3")])
     poll = Poll(health, {}, {})
@@ -161,7 +174,7 @@ def test_only_requested_transfers_are_no_leader_changes(
 def outages(fake: FakeMembers) -> list[str]:
     span = TimeSpan(0, int(time()) + 600, 300)
     return [
-        event.name for event in outage_events(Sample.objects.all(), samples(fake.cluster, span), [])
+        event.name for event in outage_events(Sample.objects.all(), samples(fake.cluster, span))
     ]
 
 

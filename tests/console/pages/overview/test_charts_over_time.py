@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from datetime import timedelta
 from time import time
 
 import pytest
 from django.urls import reverse
+from django.utils import timezone
 
 from console.models import Cluster, Sample
 from console.monitoring.recorder import record
@@ -62,6 +64,20 @@ def test_short_restart_has_its_real_duration_in_every_time_range(sample, span: s
     sample(range(80, -10, -10), responding(1), responding(2))
     [outage] = [text for text in texts(charts_page(span), ".marks li") if "No response" in text]
     assert outage.split()[-5:] == ["m2", "for", "about", "10", "s"]
+
+
+def test_outage_lasts_as_long_as_its_samples_and_its_alert_is_a_moment(sample, far) -> None:
+    sample(range(600, 200, -10), responding(1), responding(2))
+    sample(range(200, 150, -10), responding(1), silent(2))
+    sample(range(150, -10, -10), responding(1), responding(2))
+    at = timezone.now() - timedelta(seconds=195)
+    times = {"started_at": at, "fired_at": at, "resolved_at": at + timedelta(seconds=71)}
+    far.alerts.create(key="k", kind="member-down", severity=1, title="m2 is down", **times)
+    marks = [text.split() for text in texts(charts_page("1h"), ".marks li > :last-child")]
+    assert sorted(map(" ".join, marks)) == [
+        "No response from m2 for about 50 s",
+        "m2 is down alert",
+    ]
 
 
 @pytest.mark.parametrize("span", ["1h", "90d"])
