@@ -20,7 +20,6 @@ DIFFERENT_DATA_ADVICE = (
     "from a snapshot of the intact member."
 )
 COMPARE_HASHES = "kvctl endpoint hashkv --cluster"
-COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
 
 
 def is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
@@ -63,7 +62,7 @@ def check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> I
             revision = max(status.revision for status in statuses)
             advice = (
                 "Defragment, and disarm the alarm. That loses nothing. If the alarm returns, "
-                f"compact the history with `{COMPACT_COMMAND} {revision}`, and repeat both steps. "
+                f"{_compaction_advice(revision)}, and repeat both steps. "
                 "If it still returns, delete keys or raise --quota-backend-bytes."
             )
         yield Finding(
@@ -104,11 +103,15 @@ def check_database(
     command = f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
     is_fragmented = free_bytes > FREE_SHARE_MAX * size_bytes
     if is_near_quota(size_bytes, quota_bytes):
-        summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
-        if not is_defragmenting_enough(in_use_bytes, quota_bytes):
-            advice += (
-                " If it stays almost full, raise --quota-backend-bytes, or compact the history "
-                f"with `{COMPACT_COMMAND} {revision}` and defragment again."
+        used = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota"
+        if is_defragmenting_enough(in_use_bytes, quota_bytes):
+            summary = f"{used}; {free}."
+        else:
+            summary = f"{used}, mostly for keys and their history."
+            advice = (
+                "Defragmenting loses nothing, but may free little. If the database stays almost "
+                f"full, raise --quota-backend-bytes, or {_compaction_advice(revision)} and "
+                "defragment again."
             )
         yield Finding(
             FindingId.NEAR_QUOTA, Severity.WARN, "Database almost full", summary, advice, command
@@ -147,6 +150,11 @@ def check_history(observation: Observation) -> Iterator[Finding]:
         yield Finding(
             FindingId.HISTORY_SHORTENED, Severity.OK, "History shortened", summary, advice
         )
+
+
+def _compaction_advice(revision: int) -> str:
+    command = f"kvctl compaction --physical --command-timeout=1h {revision}"
+    return f"permanently delete all history with `{command}` (current values stay)"
 
 
 def _mebibytes(size_bytes: int) -> str:

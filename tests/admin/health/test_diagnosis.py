@@ -11,6 +11,7 @@ import pytest
 from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Cause, Member, Observation, Server
 from kvserver.admin.health.model import DAY_SECONDS, Health, Severity, State
+from kvserver.admin.health.storage_checks import check_database
 from tests.support.members.observations import health_of, responding, silent
 
 M1, M2, M3 = (responding(number) for number in (1, 2, 3))
@@ -357,3 +358,12 @@ def test_shortened_history_is_a_problem_only_near_the_quota(size_bytes, is_bound
     health = health_of([replace(member, compacts_early=True, early_compaction_time=1.0)])
     assert health.has_finding("history-shortened")
     assert health.is_growth_bounded == (not health.problems) == is_bounded
+
+
+@pytest.mark.parametrize(("in_use_bytes", "may_free_little"), [(100, False), (1000, True)])
+def test_advice_near_the_quota_says_what_a_compaction_deletes(
+    in_use_bytes, may_free_little
+) -> None:
+    [finding] = check_database("m1", 1000, in_use_bytes, 1100, "http://m1:2379", 7)
+    assert ("free pages" in finding.summary) is not may_free_little
+    assert ("permanently delete all history with" in finding.advice) is may_free_little
