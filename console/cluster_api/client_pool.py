@@ -122,6 +122,7 @@ class ClientPool:
 
 
 clients = ClientPool()
+USER_AGENT = "keydeck-console"
 
 
 def client_config(cluster: Cluster) -> ClientConfig:
@@ -134,7 +135,7 @@ def client_config(cluster: Cluster) -> ClientConfig:
         user=cluster.user_name or None,
         password=password_of(cluster) or None,
         follows_any_cluster=True,  # `EndpointGuard` checks the ID
-        user_agent="keydeck-console",
+        user_agent=USER_AGENT,
     )
 
 

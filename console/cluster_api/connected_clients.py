@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from console.cluster_api.client_pool import clients
+from console.cluster_api.client_pool import USER_AGENT, clients
 from console.cluster_api.errors import ClusterError, Unreachable, cluster_errors, domain_error
 from console.models import Cluster
 from kvserver.admin import clients_service
@@ -36,11 +36,11 @@ CALL_SECONDS = 5.0
 def connected_clients(
     cluster: Cluster, members: Sequence[Member], address: str = ""
 ) -> Combined[ConnectedClient] | None:
-    """List the clients connected to the cluster, the busiest first. If `address` is given, return
-    only that client and its watches. Returns None for an etcd cluster, which can't list its
-    clients. Raises `ClusterError` if the call fails."""
+    """List the clients connected to the cluster: the busiest first, and the consoles last. If
+    `address` is given, return only that client and its watches. Returns None for an etcd cluster,
+    which can't list its clients. Raises `ClusterError` if the call fails."""
     try:
-        return clients_service.list_clients(
+        result = clients_service.list_clients(
             clients.of(cluster), CALL_SECONDS, address, _endpoints(members)
         )
     except CallFailed as error:
@@ -49,6 +49,8 @@ def connected_clients(
         if error.code is Code.NOT_FOUND:
             return Combined([], [])
         raise _error(cluster, error) from None
+    result.items.sort(key=lambda client: client.agent.startswith(USER_AGENT))
+    return result
 
 
 def busy_keys(

@@ -14,6 +14,7 @@ from kvserver.admin.last_use import LastUses, combine
 from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key
 from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code
 from kvserver.proto import clients_pb2
@@ -57,16 +58,23 @@ def busy_keys(
 ) -> Combined[clients_pb2.BusyKey]:
     """Count requests on all endpoints for `seconds` and return the busiest keys and ranges first.
     `timeout` is the additional time allowed for the call. Raises `CallFailed` if the call fails on
-    all endpoints."""
+    all endpoints.
+
+    Reads of the key NUL are left out. Keydeck's clients send them to check a member or to get the
+    revision."""
     request = clients_pb2.BusyKeysRequest(seconds=seconds)
     responses, unanswered = _call_all(
         client, endpoints, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout
     )
-    total: dict[tuple[bytes, bytes], clients_pb2.BusyKey] = {}
+    total: dict[KeyRange, clients_pb2.BusyKey] = {}
     by_member = {response.member_id: response for response in responses}
     for response in by_member.values():
         for item in response.keys:
-            summed = total.setdefault((item.key, item.range_end), item)
+            keys = KeyRange.of(item.key, item.range_end)  # a single key has two spellings
+            if keys == one_key(FROM_NUL) and not item.writes:
+                continue
+            item.range_end = keys.range_end
+            summed = total.setdefault(keys, item)
             if summed is not item:
                 summed.reads += item.reads
                 summed.writes += item.writes

@@ -17,7 +17,7 @@ from console.pages.overview.context import live_context
 from kvserver.client.resumable_watch import Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import make_account
-from tests.console.support.pages import states
+from tests.console.support.pages import states, texts
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess
 
@@ -67,6 +67,8 @@ def test_clients_page_counts_the_requests_of_the_busiest_keys(
     def read() -> None:
         while not is_over.wait(0.05):
             store.get(prefix + b"busy")
+            store.client.range(prefix + b"busy", prefix + b"busy\0")
+            store.client.range(b"\0")
 
     reader = threading.Thread(target=read)
     reader.start()
@@ -78,3 +80,16 @@ def test_clients_page_counts_the_requests_of_the_busiest_keys(
     is_counted = server.is_keydeck
     assert ("unsupported" in states(response)) is not is_counted
     assert (f"{prefix.decode()}busy</a>" in response.text) is is_counted
+    assert texts(response, "tbody th").count(f"{prefix.decode()}busy") == is_counted
+    assert "\\x00" not in response.text
+
+
+def test_console_is_listed_after_the_other_clients(as_admin, server: ServerProcess) -> None:
+    if not server.is_keydeck:
+        assert "unsupported" in states(as_admin.get(PAGE))
+        return
+    with server.client() as quiet:
+        quiet.get("key")
+        listed = as_admin.get(PAGE).context["connected"]
+    is_console = [client.agent.startswith("keydeck-console") for client in listed]
+    assert is_console == sorted(is_console) and set(is_console) == {False, True}
