@@ -253,7 +253,7 @@ class Supervisor:
                 self._members.remove(member)
                 if not self._members:
                     raise
-                self._report(str(error))
+                self._report(_stopped(member) if member.status() == 0 else str(error))
         self._console.spawn()
         try:
             # Wait without a timeout, because the console may have to migrate a large database.
@@ -278,7 +278,10 @@ class Supervisor:
                 ended = f"{member.name} exited unexpectedly with status {member.status()}"
                 if self._has_one_member:
                     raise ChildFailed(ended + member.log_tail())
-                self._report(f"{ended}; the console keeps running.{member.log_tail()}")
+                if member.status() == 0:
+                    self._report(_stopped(member))
+                else:
+                    self._report(f"{ended}; the console keeps running.{member.log_tail()}")
             if self._compiler is not None:
                 self._compiler.poll()  # so that it doesn't stay a zombie process
             if self._console.status() is not None:
@@ -296,6 +299,14 @@ class Supervisor:
             member.terminate()
         for member in self._members:
             member.stop()
+
+
+def _stopped(member: Child) -> str:
+    """Describe the exit of a member with status 0, which isn't a failure."""
+    return (
+        f"{member.name} exited because it was stopped or removed from the cluster; "
+        "the console keeps running."
+    )
 
 
 def _name(member: LocalMember, cluster: Sequence[LocalMember]) -> str:

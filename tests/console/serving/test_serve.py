@@ -297,7 +297,8 @@ def test_cluster_starts_although_one_member_ends_at_its_start(tmp_path: Path) ->
     process.client_port, process.peer_port = ports_ten_apart(3)
     try:
         process.start()
-        assert process.output().count("keydeck-1 exited") == 1
+        assert process.output().count("keydeck-1 exited because it was stopped or removed") == 1
+        assert "The end of" not in process.output()
     finally:
         assert process.stop() == 0
 
