@@ -56,10 +56,11 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
         # Read one key first, so that a failure shows an error page instead of an empty file.
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
-    note_read(request, "export keys", describe_range(keys), f"revision {revision}")
+    parts = reader.parts(keys)
+    note_read(request, "export keys", ", ".join(map(describe_range, parts)), f"revision {revision}")
     pages = _pages(reader, [keys], revision, file_format)
     name = file_name(prefix) if prefix else "all"
-    if reader.parts(keys) != [keys]:
+    if parts != [keys]:
         name += "-partial"
         reason = "it was exported by a user who may read only some of the keys"
         pages = chain([encode_partial(reason, file_format)], pages)
@@ -72,14 +73,13 @@ def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
     """Export the selected keys as NDJSON."""
     given = ExportForm.posted(request).cleaned_or_raise()
     reader = request.reader
-    keys = given["key"]
-    ranges = [one_key(key) for key in keys]
     with attempt("Exporting keys", section="keys"):
-        revision = given["rev"] or reader.newest_revision(ranges[0])
-        reader.part(ranges[0], 1, revision)
-    note_read(request, "export keys", ", ".join(map(show, keys)))
+        revision = given["rev"] or reader.newest_revision(one_key(given["key"][0]))
+        keys = [key for key in given["key"] if reader.count(one_key(key), revision)]
+    names = ", ".join(map(show, keys)) or "no keys"
+    note_read(request, "export keys", names, f"revision {revision}")
     notice = encode_partial("it has only the keys that were selected", "ndjson")
-    pages = chain([notice], _pages(reader, ranges, revision, "ndjson"))
+    pages = chain([notice], _pages(reader, list(map(one_key, keys)), revision, "ndjson"))
     response = _streamed(request, pages, "ndjson")
     return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
