@@ -375,6 +375,11 @@
       event.target.form?.querySelector(".btn.primary")?.click();
       return;
     }
+    // In a preview, Enter would press the form's first button, which filters the list.
+    if (event.key === "Enter" && event.target.matches?.(".differences #confirm")) {
+      event.preventDefault();
+      event.target.form.querySelector("#apply").click();
+    }
     if (event.ctrlKey || event.metaKey || event.altKey || isTextInput(event.target)) return;
     if (document.querySelector("dialog[open]")) return;
     // Compare event timestamps, because a busy page receives both key events late.
