@@ -97,6 +97,8 @@ class WriteStep(JobStep, total=False):
     skipped: list[str]
     """The names of the first keys that were skipped because they had changed."""
     skipped_count: int
+    unselected: int
+    """The number of keys in the preview that the user didn't select."""
     too_large: list[str]
     """The names of the first keys that the cluster has refused as too large."""
     too_large_count: int
@@ -128,6 +130,10 @@ class PlanResult(TypedDict):
     title: str
     folder: str
     source: NotRequired[str | None]
+    undoes: NotRequired[str]
+    """For an undo, the `first` of the jobs that it undoes."""
+    form_url: NotRequired[str]
+    """For a comparison, the form in which the user can correct the request."""
     reason: NotRequired[Reason]
 
 

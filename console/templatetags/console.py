@@ -34,16 +34,18 @@ from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import Summary, summary_of
 from console.equivalents.command import Command
-from console.models import Cluster
+from console.jobs.transfer.outcome import move_at
+from console.models import Cluster, Job
 from console.monitoring.alerts import console_verdict
 from console.monitoring.authors import changes_of
 from console.monitoring.recorder import leader_tenure
 from console.monitoring.summary import endpoints_to_add, last_poll, verdict_of
-from console.web import key_urls
+from console.web import change_rows, key_urls
 from console.web.confirmation import typed_name
 from console.web.forms import Form, is_never_shown
 from console.web.help import guide_url
 from console.web.icons import PATHS
+from console.web.visibility import visible_jobs
 from kvserver import guides
 from kvserver.admin.health.facts import Server
 from kvserver.admin.health.model import Health
@@ -222,6 +224,22 @@ def num(value: object) -> SafeString | str:
     sign = "−" if value < 0 else ""
     spans = format_html_join("", "<i>{}</i>", ((group,) for group in groups))
     return format_html('<span class="num">{}{}</span>', sign, spans)
+
+
+@register.filter
+def with_nums(text: str) -> SafeString:
+    """Render the numbers in a text such as "Create 1,000 keys" as `num` does."""
+    pattern = r"\b\d{1,3}(?:,\d{3})+\b"
+    return mark_safe(re.sub(pattern, lambda one: num(int(one[0].replace(",", ""))), escape(text)))
+
+
+@register.simple_tag(takes_context=True)
+def moving_job(context: Context, row: change_rows.Row) -> Job | None:
+    """The job whose move of keys is the change in `row`, if the account may see that job."""
+    request = context["request"]
+    jobs = visible_jobs(request.cluster, request.user)
+    job = move_at(jobs, row.entry.revision) if row.entry.deletions else None
+    return job if job and row.change.is_by(job.account_name) else None
 
 
 class Shortened(list[Any]):

@@ -86,6 +86,7 @@ class ImportScope:
         are excluded or that an earlier file has. Raises `KeyFileError` if the file is empty or
         contradicts an earlier one, or if all its keys would get `prefix` twice."""
         doubled_prefix = self._prefixed(self.prefix)
+        may_double = doubled_prefix != self.prefix and not self.stripped
         is_empty = True
         doubling: set[bool] = set()
         for item in items:
@@ -94,7 +95,7 @@ class ImportScope:
                 self._add_split(item)
                 continue
             key = self.key_of(item.key)
-            doubling.add(doubled_prefix != self.prefix and key.startswith(doubled_prefix))
+            doubling.add(may_double and item.key.startswith(self.prefix))
             if self.is_excluded(key):
                 self.excluded_count += 1
             elif self._add_key(key, item.value, source):
@@ -224,18 +225,24 @@ class ImportScope:
                 self._deletions_outside += not kv.key.startswith(self._file_folder)
                 yield kv
 
-    def check_deletions(self, expected_count: int | None, option: str) -> None:
-        """Raise `KeyFileError` if the deletions suggest a wrong file or prefix, unless the user
-        expects exactly this number. `option` names the place where the user states the number.
+    def deletion_objection(self, expected_count: int | None = None) -> str:
+        """Return why the deletions suggest a wrong file or prefix, or "" if they don't, or if the
+        user expects exactly this number.
 
         A prefix that is too short deletes keys outside the file's folder, however few they are.
         If the file is also imported under that prefix, it replaces most keys, like a wrong file."""
         count = self._deletions_by_folder.total()
         outside = f"although the file describes only {key_text(self._file_folder)}"
         suspicion = outside if self._deletions_outside else ""
-        reason = objection(count, self._permanent_count, expected_count, suspicion)
+        return objection(count, self._permanent_count, expected_count, suspicion)
+
+    def check_deletions(self, expected_count: int | None, option: str) -> None:
+        """Raise `KeyFileError` if there is a `deletion_objection`. `option` names the place where
+        the user states the number of deletions."""
+        reason = self.deletion_objection(expected_count)
         if not reason:
             return
+        count = self._deletions_by_folder.total()
         largest = self._deletions_by_folder.most_common(FOLDERS_SHOWN)
         losses = [f"{number} in {key_text(folder)}" for folder, number in largest]
         if rest := count - sum(number for _, number in largest):

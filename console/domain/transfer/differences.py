@@ -34,6 +34,8 @@ class Caution(IntFlag):
     LARGE = 32
     """The value is too large for a cluster with the default --max-request-bytes. The console can't
     read a cluster's actual limit."""
+    UNUSUAL = 64
+    """An import would delete the key, and its deletions suggest a wrong file or folder."""
 
 
 NO_CAUTION = Caution(0)

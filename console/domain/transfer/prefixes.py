@@ -30,13 +30,27 @@ def _likely_separators(prefix: bytes, key: bytes) -> bytes:
     return b"."
 
 
+def with_separator(folder: bytes, separator: bytes) -> bytes:
+    """Add `separator` to the name of a folder, unless the name is empty or ends with one."""
+    return folder + separator if folder and not folder.endswith(SEPARATORS) else folder
+
+
 def aligned(source: bytes, target: bytes) -> tuple[bytes, bytes]:
-    """If only one of two prefixes ends with a separator, add it to the other one."""
-    if source.endswith(SEPARATORS) and ends_in_name(target):
-        return source, target + source[-1:]
+    """If only one of two prefixes ends with a separator, add it to the other one. The empty source
+    counts as a folder. A source such as `/jobs/2026-` stays, because it selects parts of names."""
+    if not source or source.endswith(SEPARATORS):
+        return source, with_separator(target, source[-1:] or b"/")
     if target.endswith(SEPARATORS) and ends_in_name(source):
         return source + target[-1:], target
     return source, target
+
+
+def renamed(key: bytes, source: bytes, target: bytes) -> bytes:
+    """Replace the prefix `source` of a key with `target`. If all keys are copied to /backup/, the
+    key /app becomes /backup/app."""
+    if not source and target.endswith(b"/"):
+        return target + key.removeprefix(b"/")
+    return target + key.removeprefix(source)
 
 
 def common_folder(*keys: bytes) -> bytes:

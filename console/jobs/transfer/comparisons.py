@@ -36,6 +36,7 @@ from console.domain.transfer.differences import (
     move,
     with_old_key_restored,
 )
+from console.domain.transfer.prefixes import common_folder
 from console.jobs.transfer.plan import Expired, Plan, open_plan
 from kvserver.admin.history.changes import paired
 from kvserver.admin.imports import ImportScope, syntax_warning
@@ -50,6 +51,8 @@ VALUES_PER_CALL = 64
 BLOCK_BYTES = 2 * 2**20
 """The size of a file's values at which they are compared, even if they are fewer."""
 WARNINGS_SHOWN = 5
+EXPORT_ENTRIES_CHECKED = 16
+"""How many entries decide whether a file is an export. People add their own entries at its top."""
 
 T = TypeVar("T")
 Differences = Iterator[Difference | None]
@@ -167,50 +170,56 @@ def _cluster_keys(reader: Reader) -> ClusterKeys:
 
 
 def from_upload(
-    reader: Reader,
-    plan: Plan,
-    kind: str,
-    prefix: str,
-    pruned: str,
-    deletion_count: int | None,
-    stripped: str = "",
-    excluded: Sequence[str] = (),
+    reader: Reader, plan: Plan, kind: str, stripped: str, prefix: str, *, deletes: bool
 ) -> Differences:
     """Yield the differences that import the plan's source file, as `kvctl import` does.
 
-    `kind` is the file's format, and `ImportScope` describes the prefixes. `deletion_count` is the
-    number of deletions that the user expects, if one was entered."""
-    scope = ImportScope(parse(prefix), parse(pruned), parse(stripped), list(map(parse, excluded)))
+    `kind` is the file's format. `prefix` replaces `stripped` in the file's keys. With `deletes`,
+    the other keys under `prefix` are deleted."""
+    source = parse(stripped)
+    target = parse(prefix)
+    pruned = target if deletes else b""
     may_attach = _lease_checker(reader)
-    notes = []
-    invalid_count = 0
-    loses_values = False
+    warnings = []
+    folder = None
     with plan.source_path.open("rb") as file:
-        entries = scope.placed(read_items(file, kind, must_be_complete=bool(pruned)))
-        for entry, now in _with_current_keys(reader, entries):
+        items = read_items(file, kind, must_be_complete=deletes)
+        first = list(islice(items, EXPORT_ENTRIES_CHECKED))
+        is_export = any(isinstance(item, KeyFileEntry) and item.is_exported for item in first)
+        keeps_names = source == target or (is_export and not source)
+        scope = ImportScope(pruned=pruned) if keeps_names else ImportScope(target, pruned, source)
+        for entry, now in _with_current_keys(reader, scope.placed(chain(first, items))):
+            if not entry.key.startswith(target):
+                raise BadPlan(
+                    f"the file has the key {show(entry.key[:200])}, which is outside {prefix}. To "
+                    'rename the keys, enter their folder in "Prefix in the file". To keep their '
+                    'names, leave both that field and "Import to" empty'
+                )
+            folder = common_folder(entry.key if folder is None else folder, entry.key)
             found = _entry_difference(entry, now, may_attach, restores=False)
             before = now.value if now else None
-            loses_values |= bool(found and now)
             if found and (warning := syntax_warning(entry.key, before, entry.value)):
-                invalid_count += 1
-                if invalid_count <= WARNINGS_SHOWN:
-                    notes.append(f"The new value of {show(entry.key[:200])} has {warning}.")
+                warnings.append(f"The new value of {show(entry.key[:200])} has {warning}.")
             yield found
-    check_splits(scope, _cluster_keys(reader), 'the field "Delete the other keys under"')
+    check_splits(scope, _cluster_keys(reader), '"Also delete"')
     scope.check_keys()
-    if scope.excluded_count:
-        notes.append(f"Excluded keys in the file: {scope.excluded_count:,}. They aren't imported.")
-    if pruned:
-        for key in scope.deleted(walk(reader, prefix_range(scope.pruned), 0, has_values=True)):
-            loses_values = True
+    if deletes:
+        yield from _import_deletions(reader, plan, scope)
+    plan.facts.folder = prefix or show(folder or b"")
+    plan.facts.notes += warnings[:WARNINGS_SHOWN]
+    plan.facts.notes += [f"Warning: {warning}." for warning in scope.value_warnings()]
+    if len(warnings) > WARNINGS_SHOWN:
+        plan.facts.notes.append(f"In all, {len(warnings):,} new values have syntax errors.")
+
+
+def _import_deletions(reader: Reader, plan: Plan, scope: ImportScope) -> Differences:
+    """Yield the deletions of the keys that the file lacks. Those that kvctl would skip or refuse
+    get a caution."""
+    for key in walk(reader, prefix_range(scope.pruned), 0, has_values=True):
+        if any(scope.deleted([key])) or (key.lease and not scope.has(key.key)):
             yield difference(None, key, _no_lease)
-    warnings = scope.check_exclusions(_cluster_keys(reader).exists, loses_values=loses_values)
-    notes += [f"Warning: {warning}." for warning in scope.value_warnings() + warnings]
-    if pruned:
-        scope.check_deletions(deletion_count, 'the field "Number of keys to delete"')
-    if invalid_count > WARNINGS_SHOWN:
-        notes.append(f"In all, {invalid_count:,} new values have syntax errors.")
-    plan.facts.notes += notes
+    if scope.deletion_objection():
+        plan.mark_deletions(Caution.UNUSUAL)
 
 
 def from_file(
@@ -474,6 +483,7 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
     may_attach = _lease_checker(reader)
     with open_plan(applied) as earlier:
         plan.facts.source = earlier.facts.source
+        plan.facts.arguments = earlier.facts.arguments | plan.facts.arguments
         first = next(earlier.unwritten(), None)
         if first is not None:
             check_cluster(reader, earlier, first.difference.key)

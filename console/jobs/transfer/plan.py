@@ -27,7 +27,7 @@ from typing import Any
 from django.conf import settings
 from django.utils.timezone import now
 
-from console.domain.byte_text import show
+from console.domain.byte_text import parse, show
 from console.domain.disk_space import PlanSpace
 from console.domain.transfer.differences import BadPlan, Caution, Difference
 from console.jobs.transfer.plan_upgrade import FORMAT, upgrade
@@ -293,6 +293,17 @@ class Plan:
             (inserted.lastrowid, origin.value if origin else None, change.value),
         )
 
+    def mark_deletions(self, caution: Caution) -> None:
+        """Give `caution` to the deletions that have none. A comparison calls this during `fill`."""
+        query = "UPDATE rows SET cautions = ? WHERE kind = 'delete' AND NOT cautions"
+        self._database.execute(query, [caution.value])
+
+    def _source_name(self, key: bytes) -> bytes:
+        """Return the name that a copied or imported key has in its source."""
+        arguments = self.facts.arguments
+        source = arguments.get("source_prefix") or arguments.get("stripped", "")
+        return parse(source) + key.removeprefix(parse(arguments.get("prefix", "")))
+
     def _rows(self, condition: str, parameters: Any = ()) -> Iterator[Row]:
         """Yield the rows that match the SQL `condition`. Each row is read with a separate query, so
         that the plan's file isn't locked while the caller processes a row."""
@@ -305,8 +316,8 @@ class Plan:
             key, base, lease, keeps_lease, origin_value, value = change_columns
             if origin_value:
                 origin_value = labelled(origin, origin_value)
-            if value:
-                value = labelled(key, value)
+            if value:  # a secret stays masked under its new name
+                value = labelled(origin or self._source_name(key), labelled(key, value))
             found = Difference(
                 Change(key, base, value, lease, bool(keeps_lease)),
                 Caution(cautions),

@@ -25,7 +25,7 @@ from console.domain.keys.txn import TxnResult, none_newer
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan, effect
 from console.jobs.transfer.comparisons import Differences, blocks, check_cluster, differences
-from console.jobs.transfer.plan import Expired, Plan, Row, open_plan, path_of
+from console.jobs.transfer.plan import Expired, Plan, Row, open_plan
 from console.jobs.worker import Actor, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.admin import batches
@@ -50,13 +50,6 @@ def has_written(job: Job) -> bool:
         return False
     step: WriteStep = job.steps[0]
     return bool(step["done"] or step.get("is_unconfirmed"))
-
-
-def can_be_undone(job: Job) -> bool:
-    """Whether the job has written keys, and its plan is still kept. An undo also needs the
-    cluster's history."""
-    result: PlanResult = job.result
-    return has_written(job) and path_of(result["plan"]).exists()
 
 
 def _txn_of(rows: Sequence[Row]) -> Txn:
@@ -170,6 +163,7 @@ class WriteJob(_PlanJob):
     def process(self, plan: Plan) -> None:
         self.plan = plan
         self.step.update({"written": {}, "skipped": [], "skipped_count": 0, "revisions": []})
+        self.step["unselected"] = sum(plan.counts().values()) - self.step["total"]
         first = next(plan.selected(), None)
         if first is not None:
             check_cluster(self.writer, plan, first.difference.key)

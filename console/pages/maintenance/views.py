@@ -69,7 +69,7 @@ def live(request: ConsoleRequest) -> HttpResponse:
 
 def live_context(request: ConsoleRequest, usage: Usage) -> dict[str, Any]:
     health = usage.health
-    jobs = visible_jobs(request.cluster, request.user)
+    jobs = visible_jobs(request.cluster, request.user).exclude(kind=Job.Kind.COMPARE)
     # Backups lists the scheduled snapshots. Here, they would push out all other jobs.
     shown = list(jobs.exclude(account=None, account_name=SCHEDULE)[:JOBS_SHOWN])
     return {

@@ -1,4 +1,4 @@
-"""The list of a cluster's jobs, which leads back to each job's page and to its Undo."""
+"""The list of a cluster's jobs, which leads back to each job's page."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.shortcuts import render
 from django.urls import reverse
 
 from console.domain.roles import Role
-from console.jobs.transfer.write_job import PLAN_LANES, can_be_undone
+from console.jobs.transfer.outcome import kind_of, outcome_of
 from console.models import Job
 from console.pages.maintenance.job_context import job_context
 from console.web.access import ConsoleRequest, allow
@@ -34,8 +34,9 @@ def job_list(request: ConsoleRequest) -> HttpResponse:
     form = JobFilterForm(request, request.GET)
     before = form.cleaned_data["before"] if form.is_valid() else 0
     jobs = visible_jobs(request.cluster, request.user).select_related("cluster")
+    jobs = jobs.exclude(kind=Job.Kind.COMPARE)  # a preview has changed nothing
     if request.role < Role.OPERATOR:
-        jobs = jobs.filter(lane__in=PLAN_LANES)
+        jobs = jobs.filter(lane=Job.Lane.KEYS)
     if form.cleaned_data["mine"]:
         jobs = jobs.filter(account=request.user)
     if before:
@@ -52,7 +53,8 @@ def job_list(request: ConsoleRequest) -> HttpResponse:
 def job_entry(job: Job) -> dict[str, Any]:
     """Return the template context for one row of a table of jobs."""
     arguments = [job.cluster.slug, job.pk]
-    return job_context(job) | {
-        "url": reverse("key_job" if job.lane in PLAN_LANES else "job", args=arguments),
-        "undo_url": reverse("undo_key_job", args=arguments) if can_be_undone(job) else "",
-    }
+    if job.lane != Job.Lane.KEYS:
+        return job_context(job) | {"kind": kind_of(job), "url": reverse("job", args=arguments)}
+    entry = {"job": job, "kind": kind_of(job), "url": reverse("key_job", args=arguments)}
+    outcome = outcome_of(job)
+    return entry | {"state": outcome.state, "level": outcome.level, "effect": outcome.effect}

@@ -14,7 +14,7 @@ from console.cluster_api import continuous_backup
 from console.domain.byte_size import bytesize
 from console.domain.roles import Role
 from console.domain.transfer.differences import Caution
-from console.domain.transfer.prefixes import aligned
+from console.domain.transfer.prefixes import aligned, with_separator
 from console.jobs.backups.snapshot_job import archive
 from console.models import Cluster, Snapshot
 from console.web.access import ConsoleRequest
@@ -22,10 +22,16 @@ from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField,
 from console.web.uploads import UploadForm
 from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
-from kvserver.admin.imports import ImportScope
 
 FILE_BYTES_MAX = 80 * 1024 * 1024
 CAUTIONS = [(caution.value, "") for caution in Caution]
+
+
+class FolderField(KeyField):
+    r"""A typed prefix. Surrounding spaces are removed, unless they are entered as `\x20`."""
+
+    def clean(self, value: str | None) -> Any:
+        return super().clean(value and value.strip())
 
 
 class ImportForm(UploadForm):
@@ -35,49 +41,28 @@ class ImportForm(UploadForm):
         'mapping such as {"db": {"port": 5432}}, which is split into keys. To store a JSON '
         'document in one key, write [{"key": "db", "value": {"port": 5432}}].',
     )
-    stripped = KeyField(
-        label="Remove this prefix from the file's keys (optional)",
+    stripped = FolderField(
+        label="Prefix in the file (optional)",
         required=False,
-        help_text="Lets you import an export of one folder into another folder.",
+        help_text="To import an export into another folder, enter the folder that was exported.",
     )
-    prefix = KeyField(  # type: ignore[assignment]
-        label="Put the keys under (optional)",
+    prefix = FolderField(  # type: ignore[assignment]
+        label="Import to",
         required=False,
+        widget=CodeInput({"placeholder": "The names in the file"}),
         help_text="With /app/, the file's db/port becomes /app/db/port.",
     )
-    pruned = KeyField(
-        label="Delete the other keys under (optional)",
-        required=False,
-        help_text="Makes this folder equal to the file. Keys with a lease stay.",
-    )
-    excluded = KeyField(
-        label="Leave this key or folder as it is (optional)",
-        required=False,
-        help_text="Its full name, such as /app/secrets/. Nothing is written or deleted there.",
-    )
-    deletion_count = forms.IntegerField(
-        label="Number of keys to delete (optional)",
-        required=False,
-        min_value=0,
-        help_text="Required if they are more than half of the folder, or outside the folder of "
-        "the file's keys.",
+    deletes = forms.BooleanField(
+        label="Also delete keys that exist only in the target", required=False
     )
 
-    def clean_pruned(self) -> bytes:
-        """Return the prefix. Raises `ValidationError` if it differs from the import's prefix."""
-        pruned: bytes = self.cleaned_data["pruned"]
-        if ImportScope(self.cleaned_data.get("prefix", b""), pruned).has_different_prefixes:
-            raise forms.ValidationError("Enter the folder that the keys are put under.")
-        return pruned
-
-    def clean_excluded(self) -> list[bytes]:
-        """Return the prefixes. Raises `ValidationError` for one outside the import's folder."""
-        given = self.cleaned_data
-        excluded = [given["excluded"]] if given["excluded"] else []
-        scope = ImportScope(given.get("prefix", b""), given.get("pruned", b""), excluded=excluded)
-        if scope.stray_exclusion:
-            raise forms.ValidationError("Enter a full name inside the folder of the import.")
-        return excluded
+    def clean(self) -> None:
+        if not self.errors:
+            given = self.cleaned_data
+            source = given["stripped"] = with_separator(given["stripped"], b"/")
+            given["prefix"] = with_separator(given["prefix"] or source, source[-1:] or b"/")
+            if given["deletes"] and not given["prefix"]:
+                self.add_error("prefix", "Enter the folder in which other keys are deleted.")
 
     def clean_file(self) -> Any:
         """Return the file. Raises `ValidationError` if it is larger than `FILE_BYTES_MAX`."""
@@ -87,8 +72,8 @@ class ImportForm(UploadForm):
 
 
 class MoveForm(Form):
-    prefix = KeyField(label="Folder")  # type: ignore[assignment]
-    target = KeyField(label="New name", widget=CodeInput({"autofocus": True}))
+    prefix = FolderField(label="Folder")  # type: ignore[assignment]
+    target = FolderField(label="New name", widget=CodeInput({"autofocus": True}))
 
     def clean(self) -> None:
         if not self.errors:
@@ -105,7 +90,7 @@ class RestoreForm(Form):
     source = forms.ChoiceField(
         label="From", error_messages={"invalid_choice": "This source is not available."}
     )
-    prefix = KeyField(  # type: ignore[assignment]
+    prefix = FolderField(  # type: ignore[assignment]
         label="Keys under", required=False, widget=CodeInput({"placeholder": "All keys"})
     )
     revision = forms.CharField(label="As of", required=False, widget=RevisionField.widget)
@@ -159,7 +144,7 @@ class RestoreForm(Form):
 
 
 class CopyForm(RestoreForm):
-    target = KeyField(
+    target = FolderField(
         label="Copy to", required=False, widget=CodeInput({"placeholder": "The same prefix"})
     )
     deletes = forms.BooleanField(

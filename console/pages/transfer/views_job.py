@@ -22,9 +22,10 @@ from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import parse
 from console.domain.job_data import PlanResult, Reason, WriteStep
 from console.domain.roles import Role
-from console.domain.transfer.differences import BadPlan, effect
+from console.domain.transfer.differences import BadPlan
+from console.jobs.transfer.outcome import kind_of, outcome_of
 from console.jobs.transfer.plan import APPLIED_SECONDS, Expired, PlanFacts, open_plan, path_of
-from console.jobs.transfer.write_job import PLAN_LANES, can_be_undone, has_written
+from console.jobs.transfer.write_job import PLAN_LANES, has_written
 from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
@@ -37,7 +38,7 @@ from kvserver.client.key_ranges import one_key
 
 def _job(request: ConsoleRequest, pk: int) -> Job:
     job = visible_jobs(request.cluster, request.user).filter(lane__in=PLAN_LANES, pk=pk).first()
-    if job is None:
+    if job is None or (job.kind == Job.Kind.COMPARE and job.account != request.user):
         raise Http404("This job was not found on this cluster.")
     return job
 
@@ -71,8 +72,10 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
     has_plan = is_ended_write_job and path_of(result["plan"]).exists()
     # "Unconfirmed" means that the outcome of the job's last write is unknown.
     is_unconfirmed = is_ended_write_job and step.get("is_unconfirmed")
-    is_undoable = can_be_undone(job)
-    is_compacted = is_undoable and _is_compacted(request, job)
+    outcome = None if is_compare else outcome_of(job)
+    later = outcome.later if outcome else None
+    is_undoable = has_written(job) and not (outcome and outcome.state == "undone")
+    is_compacted = is_undoable and has_plan and _is_compacted(request, job)
     return {
         "job": job,
         "cluster": job.cluster,
@@ -80,16 +83,17 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "is_running": is_running,
         "is_compare": is_compare,
         "is_own": is_own,
-        "has_preview": is_compare and is_own and job.state == Job.State.DONE,
+        "has_preview": is_compare and job.state == Job.State.DONE,
         "is_unconfirmed": is_unconfirmed,
         "was_full": result.get("reason") == Reason.FULL,
         "was_denied": result.get("reason") == Reason.DENIED,
-        "effect": effect(step.get("written", {}), is_past=True),
-        "left": 0 if is_compare else step["total"] - step["done"],
+        "outcome": outcome,
+        "may_open_later": later and visible_jobs(job.cluster, request.user).contains(later),
+        "left": 0 if is_compare or later else step["total"] - step["done"],
         "has_plan": has_plan,
-        "may_undo": is_undoable and not is_compacted,
+        "may_undo": is_undoable and has_plan and not is_compacted,
         "kept_until": job.started_at + timedelta(seconds=APPLIED_SECONDS),
-        "is_expired": has_written(job) and not has_plan,
+        "is_expired": is_undoable and not has_plan,
         "is_compacted": is_compacted,
         "source_url": list_url(job.cluster, parse(result.get("source") or "")),
         "back_url": list_url(job.cluster, parse(result["folder"])),
@@ -102,7 +106,7 @@ def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     context = _context(request, job_row)
     if context["has_preview"]:
         return redirect("preview", request.cluster.slug, _result(job_row)["plan"])
-    title = f"{job_row.get_kind_display()} (job {job_row.pk})"
+    title = f"{kind_of(job_row)} (job {job_row.pk})"
     return render(request, "transfer/job.html", keys_context(title) | context)
 
 

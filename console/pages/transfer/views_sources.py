@@ -24,7 +24,7 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan
-from console.domain.transfer.prefixes import aligned, common_folder
+from console.domain.transfer.prefixes import aligned, common_folder, renamed
 from console.jobs.backups.open_backup import file_of
 from console.jobs.transfer.comparisons import walk
 from console.jobs.transfer.plan import PlanFacts
@@ -49,7 +49,6 @@ from console.web.key_urls import InvalidInput, key_url, number_of, page_url
 from console.web.layout import page_context
 from console.web.revision_field import look_up, time_of
 from console.web.uploads import receive_piece
-from kvserver.admin.imports import as_folder
 from kvserver.admin.values.key_files import KeyFileError, encode_entry, format_of_file
 from kvserver.backup import Moment, time_text
 from kvserver.client.key_ranges import after, one_key, prefix_range
@@ -91,7 +90,8 @@ def _form_page(
 
 @allow(Role.EDITOR, "GET", "POST")
 def import_keys(request: ConsoleRequest) -> HttpResponse:
-    return _form_page(request, "Import keys", ImportForm.posted(request), _preview_import)
+    form = ImportForm.posted(request, initial=request.GET.dict())
+    return _form_page(request, "Import keys", form, _preview_import)
 
 
 @allow(Role.EDITOR, "POST")
@@ -101,25 +101,15 @@ def import_keys_piece(request: ConsoleRequest) -> HttpResponse:
 
 
 def _preview_import(
-    request: ConsoleRequest,
-    file: Any,
-    stripped: bytes,
-    prefix: bytes,
-    pruned: bytes,
-    excluded: list[bytes],
-    deletion_count: int | None,
+    request: ConsoleRequest, file: Any, stripped: bytes, prefix: bytes, deletes: bool
 ) -> HttpResponse:
-    folder = show(as_folder(prefix))
-    arguments = {
-        "kind": format_of_file(file.name),
-        "prefix": folder,
-        "pruned": show(pruned),
-        "deletion_count": deletion_count,
-        "stripped": show(stripped),
-        "excluded": list(map(show, excluded)),
-    }
+    folders = {"stripped": show(stripped), "prefix": show(prefix)}
+    arguments = folders | {"kind": format_of_file(file.name), "deletes": deletes}
     title = f"Import {show(file.name[:200].encode())}"
-    facts = PlanFacts(Job.Kind.IMPORT, title, "from_upload", arguments, folder)
+    facts = PlanFacts(Job.Kind.IMPORT, title, "from_upload", arguments, show(prefix))
+    facts.form_url = page_url(
+        request.cluster, "import_keys", **folders, deletes="on" if deletes else ""
+    )
     return open_preview(request, facts, file.chunks())
 
 
@@ -270,8 +260,8 @@ def _preview_copy(
     destination = "" if is_restore else f"to {show(target) or request.cluster.name}"
     facts.title = " ".join(filter(None, [kind.label, keys_text, source_text, destination]))
     note(request, "compare keys", facts.title, cluster=origin)
-    renamed = (replace(key, key=target + key.key.removeprefix(prefix)) for key in keys)
-    return open_preview(request, facts, (encode_entry(key, "ndjson") for key in renamed))
+    copies = (replace(key, key=renamed(key.key, prefix, target)) for key in keys)
+    return open_preview(request, facts, (encode_entry(key, "ndjson") for key in copies))
 
 
 def _keys_from_cluster(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from base64 import b64encode
 
 import pytest
 from django.core.files.uploadedfile import SimpleUploadedFile
@@ -13,12 +14,23 @@ from console.cluster_api import Compacted
 from console.domain.byte_text import show
 from console.domain.records import Key
 from console.jobs.transfer.plan import directory
-from console.models import AuditRow
-from console.pages.transfer import forms
+from console.models import AuditRow, Job
+from console.pages.transfer import forms, views_preview
 from kvserver.admin.values import key_files
 from kvserver.admin.values.key_files import KeyFileError, encode_entry, read_entries
+from tests.console.support.html_forms import form_with
 from tests.console.support.pages import counts, errors, fact, numbers, plain, states, text_of
-from tests.console.support.previews import apply, ask, effect, press, problem, upload, values
+from tests.console.support.previews import (
+    apply,
+    ask,
+    effect,
+    follow,
+    listed,
+    press,
+    problem,
+    upload,
+    values,
+)
 from tests.console.support.store import Store
 
 
@@ -140,7 +152,7 @@ def test_selected_keys_are_exported_as_a_partial_file(as_editor, store: Store, p
     data = response.getvalue()
     [entry] = read_entries(io.BytesIO(data), "ndjson")
     assert (entry.key, entry.value) == (prefix + b"b", b"2")
-    refused = import_with(as_editor, data, pruned=show(prefix))
+    refused = import_with(as_editor, data, prefix=show(prefix), deletes="on")
     assert "the file is partial" in plain(refused.text)
 
 
@@ -151,15 +163,26 @@ def test_no_keys_are_deleted_for_a_cut_export_or_an_unrelated_file(
     monkeypatch.setattr("console.pages.transfer.views_export.PAGE_KEYS", 2)
     store.put_all({prefix + b"k%d" % number: b"v" for number in range(4)})
     data = export(as_editor, prefix, kind)
-    folder = show(prefix)
-    assert fact(import_with(as_editor, data, f"a.{kind}", pruned=folder), "same") == "4"
+    fields = {"prefix": show(prefix), "deletes": "on"}
+    assert fact(import_with(as_editor, data, f"a.{kind}", **fields), "same") == "4"
     for missing in (b"k1", b"k2"):  # within a page, and after one
         cut = data[: data.rindex(b"\n", 0, data.index(prefix + missing)) + 1]
-        assert "ends early" in plain(import_with(as_editor, cut, f"a.{kind}", pruned=folder).text)
-    refused = import_with(as_editor, b'{"message": "404"}', prefix=folder, pruned=folder)
-    assert "more than half" in plain(refused.text)
-    fields = {"prefix": folder, "pruned": folder, "deletion_count": "4"}
-    assert fact(import_with(as_editor, b'{"renamed": "v"}', **fields), "delete") == "4"
+        assert "ends early" in plain(import_with(as_editor, cut, f"a.{kind}", **fields).text)
+    unrelated = import_with(as_editor, b'{"message": "404"}', **fields)
+    assert (effect(unrelated), fact(unrelated, "unusual-selected")) == (
+        "Create 1 key",
+        "Left alone.",
+    )
+    assert effect(press(as_editor, unrelated, "Select all")) == "Create 1 key"
+    apply(as_editor, press(as_editor, unrelated, "Include"))
+    assert values(prefix) == {b"message": b"404"}
+
+
+def test_deletions_outside_the_folder_of_an_export_are_not_selected(as_editor, put, prefix) -> None:
+    put("prod/a prod/b prod/c stage/a")
+    data = export(as_editor, prefix + b"prod/", "ndjson")
+    page = import_with(as_editor, data, prefix=show(prefix), deletes="on")
+    assert (listed(page, prefix), effect(page)) == (["stage/a"], "No key is selected")
 
 
 def import_with(browser, data: bytes, name: str = "keys.json", **fields: str):
@@ -172,11 +195,10 @@ def test_import_makes_a_folder_equal_to_the_file(as_editor, store: Store, prefix
     store.put(prefix + b"app/lock", b"held", store.grant_lease(3600))
     folder = show(prefix + b"app")
     data = b"db:\n  port: 5432\nj: '{,}'\n"
-    assert errors(import_with(as_editor, data, prefix=folder, pruned=show(prefix))) == {"pruned"}
-    assert errors(import_with(as_editor, data, "a.yaml", pruned=folder)) == {"file"}
-    plan = import_with(as_editor, data, "a.YAML", prefix=folder, pruned=folder)
+    assert errors(import_with(as_editor, data, "a.yaml", deletes="on")) == {"prefix"}
+    plan = import_with(as_editor, data, "a.YAML", prefix=folder, deletes="on")
     assert "app/j has invalid JSON in line 1" in text_of(plan, "[data-state=note]")
-    apply(as_editor, plan)
+    assert fact(apply(as_editor, plan), "unselected") == "1"
     kept = {b"app-eu/a": b"2", b"app/lock": b"held"}
     assert values(prefix) == kept | {b"app/db/port": b"5432", b"app/j": b"{,}"}
 
@@ -190,7 +212,7 @@ def test_import_keeps_documents_whole_and_lists_consistent(as_editor, store: Sto
     shortened = import_with(as_editor, b'{"l": ["b"]}', prefix=folder)
     assert f"leave {folder}l/1 behind" in plain(shortened.text)
     data = b"l: [b]\n---\n- {key: www, value: {a: 2}}\n"
-    apply(as_editor, import_with(as_editor, data, "a.yaml", prefix=folder, pruned=folder))
+    apply(as_editor, import_with(as_editor, data, "a.yaml", prefix=folder, deletes="on"))
     assert values(prefix) == {b"www": b'{"a": 2}', b"l/0": b"b"}
 
 
@@ -209,15 +231,54 @@ def test_export_goes_to_another_folder_except_its_secret(as_editor, store: Store
     before = staging | {b"prod/a": b"0", b"prod/old": b"0", b"prod/secret": b"real"}
     store.put_all({prefix + name: value for name, value in before.items()})
     data = export(as_editor, prefix + b"stage/", "ndjson")
-    prod = show(prefix + b"prod/")
-    fields = {"stripped": show(prefix + b"stage/"), "prefix": prod, "pruned": prod}
-    assert errors(import_with(as_editor, data, excluded="secret", **fields)) == {"excluded"}
-    pattern = import_with(as_editor, data, excluded=f"{prod}sec*", **fields)
-    assert errors(pattern) == {"file"} and "matches no key" in plain(pattern.text)
-    unused = import_with(as_editor, data, excluded=f"{prod}team", **fields)
-    assert not errors(unused) and "matches no key" in plain(unused.text)
-    apply(as_editor, import_with(as_editor, data, excluded=f"{prod}secret", **fields))
+    fields = {"stripped": show(prefix + b"stage/"), "prefix": show(prefix + b"prod/")}
+    page = press(as_editor, import_with(as_editor, data, deletes="on", **fields), text="secret")
+    apply(as_editor, press(as_editor, page, "Deselect these"))
     assert values(prefix) == staging | {b"prod/a": b"1", b"prod/secret": b"real"}
+
+
+@pytest.mark.parametrize("kind", [*key_files.FORMATS, "json"])
+def test_export_is_never_put_under_a_second_prefix(as_editor, put, prefix, kind: str) -> None:
+    put("prod/a", b"old")
+    if kind == "json":  # from etcdctl
+        kv = {"key": b64encode(prefix + b"prod/a").decode(), "value": "b2xk", "mod_revision": 2}
+        data = json.dumps({"kvs": [kv]}).encode()
+    else:
+        data = export(as_editor, prefix + b"prod/", kind)
+    put("prod/a", b"new")
+    elsewhere = import_with(as_editor, data, f"a.{kind}", prefix=show(prefix + b"stage/"))
+    assert "Prefix in the file" in problem(elsewhere)
+    for fields in ({}, {"prefix": show(prefix + b"prod/")}, {"stripped": show(prefix + b"prod")}):
+        page = import_with(as_editor, data, f"a.{kind}", **fields)
+        assert listed(page, prefix) == ["prod/a"], fields
+
+
+def test_import_leads_back_to_the_folder_of_its_keys(as_editor, store, put, prefix) -> None:
+    put("prod/a/x prod/b/x")
+    data = export(as_editor, prefix, "ndjson")
+    put("prod/a/x prod/b/x", b"new")
+    result = apply(as_editor, upload(as_editor, data))
+    assert follow(as_editor, result, "Back").wsgi_request.GET["prefix"] == show(prefix + b"prod/")
+
+
+@pytest.mark.parametrize("data", [b'{"a": 1}', b'{"a": 1}{'], ids=["preview", "error"])
+def test_large_import_leads_back_to_its_form(as_editor, prefix, monkeypatch, data: bytes) -> None:
+    monkeypatch.setattr(views_preview, "within_budget", lambda *_: None)
+    page = import_with(as_editor, data, prefix=show(prefix), deletes="on")
+    assert Job.objects.get().kind == Job.Kind.COMPARE
+    shown = form_with(follow(as_editor, page, "Edit"), "prefix").values()
+    assert (shown["prefix"], shown["deletes"]) == (show(prefix), "on")
+
+
+def test_export_with_swapped_lines_is_imported_by_following_the_error(
+    as_editor, put, prefix
+) -> None:
+    put("a b c")
+    first, second, last = export(as_editor, prefix, "ndjson").splitlines(keepends=True)
+    data, fields = second + first + last, {"prefix": show(prefix), "deletes": "on"}
+    assert 'remove "first" from this line' in problem(import_with(as_editor, data, **fields))
+    corrected = data.replace(b'"first": true, ', b"")
+    assert fact(import_with(as_editor, corrected, **fields), "same") == "3"
 
 
 @pytest.mark.parametrize("params", [{"format": "xml"}, {"prefix": "\\"}, {"rev": "x"}])

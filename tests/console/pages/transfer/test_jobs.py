@@ -11,17 +11,19 @@ from django.utils.timezone import localtime, now
 
 from console.cluster_api import OutcomeUnknown, Reader, Unreachable
 from console.cluster_api.client_pool import clients
+from console.domain.byte_text import show
 from console.jobs import worker
 from console.jobs.transfer import plan
 from console.models import AuditRow, Cluster, ClusterGrant, Job
 from kvserver.admin import batches
 from kvserver.client.channels import Channels
-from tests.console.support.pages import states, text_of, texts
+from tests.console.support.pages import links, select, states, text_of, texts
 from tests.console.support.previews import (
     apply,
     apply_with,
     ask,
     effect,
+    fields_of,
     follow,
     listed,
     refuse,
@@ -229,14 +231,106 @@ def test_resumed_move_reports_the_remaining_keys(as_editor, put, prefix, monkeyp
     assert text_of(resumed, "[data-fact=remaining]") == "1"
 
 
-def test_editor_finds_a_job_and_its_undo_in_the_list_of_jobs(as_editor, prefix, page) -> None:
+def row_of(browser, number: int = 0) -> tuple[str, str, str]:
+    """The kind, the state and the details of a job in the list. The oldest job has `number` 0."""
+    row = select(browser.get("/c/one/jobs"), "#jobs tbody tr")[-1 - number]
+    kind = text_of(row, "th").partition(" (")[0]
+    return kind, text_of(row, ".chip"), text_of(row, ".job-details")
+
+
+def buttons(page) -> list[str]:
+    return texts(page, "#job .buttons .btn")
+
+
+def test_job_is_undone_only_from_its_page(as_editor, prefix, page) -> None:
     before = values(prefix)
     apply(as_editor, page)
     jobs = as_editor.get("/c/one/jobs")
     assert Job.objects.get().result["title"] in text_of(jobs, "#jobs")
-    assert states(follow(as_editor, jobs, "Restore (job")) == ["done"]
-    apply(as_editor, follow(as_editor, jobs, "Undo"))
+    assert "Changed 4 and deleted 1 key" in text_of(jobs, "#jobs")
+    assert len(select(jobs, "#jobs a")) == 1
+    apply(as_editor, follow(as_editor, follow(as_editor, jobs, "Restore (job"), "Undo"))
     assert values(prefix) == before
+
+
+def test_undone_job_says_so_until_its_undo_is_undone(as_editor, page) -> None:
+    url = apply(as_editor, page).request["PATH_INFO"]
+    undo = follow(as_editor, as_editor.get(url), "Undo")
+    apply(as_editor, undo, ticked=fields_of(undo)["ticked"][1:])
+    assert row_of(as_editor)[1] == "Partly undone"
+    last = apply(as_editor, follow(as_editor, as_editor.get(url), "Undo"))
+    assert [row_of(as_editor, n)[:2] for n in (0, 2)] == [("Restore", "Undone"), ("Undo", "Done")]
+    assert buttons(as_editor.get(url)) == ["Back to keys"]
+    assert "Undone" in text_of(as_editor.get(url), "[data-state=superseded]")
+    apply(as_editor, follow(as_editor, last, "Undo"))
+    assert [row_of(as_editor, n)[1] for n in (0, 2)] == ["Partly undone", "Undone"]
+
+
+def test_undo_that_wrote_nothing_leaves_the_job_done(as_editor, put, prefix) -> None:
+    put("a")
+    result = apply(as_editor, ask(as_editor, "delete_keys", prefix=prefix))
+    undo = follow(as_editor, result, "Undo")
+    put("a", b"theirs")
+    apply(as_editor, undo)
+    assert [row_of(as_editor, n)[1] for n in (0, 1)] == ["Done", "Nothing changed"]
+
+
+@pytest.mark.parametrize(
+    ("button", "state", "left"), [("Resume", "Resumed", ["Undo…"]), ("Undo", "Undone", [])]
+)
+def test_stopped_job_is_not_offered_again_after_it_was_resumed_or_undone(
+    as_editor, page, monkeypatch, button: str, state: str, left: list[str]
+) -> None:
+    apply_with(as_editor, page, monkeypatch, refuse)
+    url = reverse("key_job", args=["one", Job.objects.get().pk])
+    assert row_of(as_editor)[1] == "Stopped"
+    later = apply(as_editor, follow(as_editor, as_editor.get(url), button))
+    result = as_editor.get(url)
+    assert (row_of(as_editor)[1], buttons(result)) == (state, ["Back to keys", *left])
+    assert "not written" not in result.text
+    assert links(select(result, "[data-state=superseded]")[0]) == [later.request["PATH_INFO"]]
+
+
+def test_job_that_skipped_a_key_is_only_partly_done(as_editor, put, page) -> None:
+    put("a", b"theirs")
+    apply(as_editor, page)
+    _, state, details = row_of(as_editor)
+    assert state == "Partly done" and "Changed 3 and deleted 1 key" in details
+
+
+def test_comparison_is_neither_listed_nor_shown_to_others(
+    as_editor, as_admin, put, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr("console.pages.transfer.views_preview.within_budget", lambda *_: None)
+    put("a")
+    assert effect(ask(as_editor, "delete_keys", prefix=prefix)) == "Delete 1 key"
+    assert as_admin.get(reverse("key_job", args=["one", Job.objects.get().pk])).status_code == 404
+    for route in ("jobs", "maintenance"):
+        assert not select(as_admin.get(reverse(route, args=["one"])), "#jobs")
+
+
+def test_moved_keys_lead_to_their_job_instead_of_a_restore(
+    as_editor, as_viewer, store, put, prefix, monkeypatch
+) -> None:
+    def delete_between_batches(send):
+        store.delete(prefix + b"old/theirs")
+        return send()
+
+    monkeypatch.setattr(batches, "OPS_MAX", 4)
+    put("old/a old/b old/c old/d")
+    preview = ask(as_editor, "move_keys", prefix=prefix + b"old/", target=prefix + b"new/")
+    put("old/theirs")
+    apply_with(as_editor, preview, monkeypatch, delete_between_batches)
+    job_url = reverse("key_job", args=["one", Job.objects.get().pk])
+    query = {"prefix": show(prefix + b"old/"), "show": "deleted"}
+    deleted = as_editor.get(reverse("history", args=["one"]), query)
+    assert states(deleted).count("moved") == 1 and "restorable" not in states(deleted)
+    assert job_url in links(deleted)
+    last, theirs = (reverse("revision", args=["one", store.revision() - n]) for n in (0, 1))
+    assert job_url in links(as_editor.get(last))
+    assert "moved" not in states(as_editor.get(theirs))
+    for_viewer = as_viewer.get(last)
+    assert "moved" in states(for_viewer) and job_url not in links(for_viewer)
 
 
 def test_pages_say_how_long_undo_is_available_and_why_it_has_ended(
@@ -251,4 +345,3 @@ def test_pages_say_how_long_undo_is_available_and_why_it_has_ended(
     plan.remove_old_plans()
     result = as_editor.get(result.request["PATH_INFO"])
     assert "expired" in states(result) and "Undo…" not in result.text
-    assert "Undo…" not in as_editor.get("/c/one/jobs").text
