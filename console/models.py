@@ -19,11 +19,17 @@ from django.db import models, transaction
 from django.utils.timezone import localtime, now
 
 from console.domain.byte_text import is_plain
+from console.domain.names import as_typed
 from console.domain.roles import Role
 
 NAME_LENGTH_MAX = 150
 SILENCE_MAX = timedelta(days=31)
 """Longer than any silence that a user can choose. Only a wrong clock makes a silence end later."""
+
+
+def new_uid() -> str:
+    """Return an ID for the audit log. Unlike a name or a primary key, it is never used again."""
+    return secrets.token_hex(8)
 
 
 class AccountManager(BaseUserManager["Account"]):
@@ -38,11 +44,21 @@ class AccountManager(BaseUserManager["Account"]):
         self.model().check_name(username)
         return self.create(username, password, is_admin=True)
 
+    def named_like(self, name: str) -> models.QuerySet[Account]:
+        """Return the accounts whose names differ from `name` at most in case or spacing. Python
+        compares them, because SQLite knows the case only of ASCII letters."""
+        wanted = as_typed(name).lower()
+        names = self.values_list("username", flat=True)
+        return self.filter(
+            username__in=[each for each in names if as_typed(each).lower() == wanted]
+        )
+
 
 class Account(AbstractBaseUser):
     """A user of the console. `is_admin` gives the role admin on every cluster and on the
     console."""
 
+    uid = models.CharField(max_length=16, default=new_uid, editable=False)
     username = models.CharField(max_length=NAME_LENGTH_MAX, unique=True)
     is_admin = models.BooleanField(default=False)
     is_active = models.BooleanField(default=True)
@@ -72,7 +88,7 @@ class Account(AbstractBaseUser):
             raise ValidationError(f"A name must have 1 to {NAME_LENGTH_MAX} characters.")
         if not is_plain(name.replace("\\", "/").encode()):  # DOMAIN\name is a usual name
             raise ValidationError(f"The name {name!r} has invisible characters.")
-        other = Account.objects.filter(username__iexact=name).exclude(pk=self.pk).first()
+        other = Account.objects.named_like(name).exclude(pk=self.pk).first()
         if other:
             raise ValidationError(f"An account named {other.username!r} already exists.")
 
@@ -95,6 +111,7 @@ class Account(AbstractBaseUser):
         credentials. Otherwise the admin could sign in with the new password and use them."""
         self.save(update_fields=["password", "must_change_password"] if self.pk else None)
         self.grants.update(sign_in_encrypted="")
+        LoginFailure.objects.filter(username=self.username).delete()  # lifts the sign-in delay
 
     def current(self) -> Account | None:
         """Read the account from the database again. Returns None if it has been deleted or
@@ -160,6 +177,7 @@ class Cluster(models.Model):
         STAGING = "staging", "Staging"
         PRODUCTION = "production", "Production"
 
+    uid = models.CharField(max_length=16, default=new_uid, editable=False)
     slug = models.SlugField(max_length=50, unique=True)
     name = models.CharField(max_length=80, unique=True)
     environment = models.CharField(
@@ -739,8 +757,8 @@ class Delivery(models.Model):
 
 
 class AuditRow(models.Model):
-    """One action in the audit log. The account and cluster names are copied into the row, so that
-    it stays readable after they are deleted."""
+    """One action in the audit log. The names and `uid`s of its account and connection are copied
+    into the row, so that it can be read and found after they are renamed or deleted."""
 
     class Outcome(models.TextChoices):
         SENT = "sent", "sent, outcome unknown"
@@ -751,9 +769,12 @@ class AuditRow(models.Model):
 
     at = models.DateTimeField(auto_now_add=True, db_index=True)
     account = models.ForeignKey(Account, null=True, on_delete=models.SET_NULL)
+    account_uid = models.CharField(max_length=16, default="")
+    """Empty if the author isn't an account, such as the schedule."""
     account_name = models.CharField(max_length=150)
     address = models.CharField(max_length=64, blank=True, default="")
     cluster = models.ForeignKey(Cluster, null=True, on_delete=models.SET_NULL)
+    cluster_uid = models.CharField(max_length=16, default="")
     cluster_name = models.CharField(max_length=80, blank=True, default="")
     action = models.CharField(max_length=40)
     target = models.TextField(blank=True, default="")
@@ -768,6 +789,11 @@ class AuditRow(models.Model):
 
     def save(self, **options: Any) -> None:
         """Save the row, even if its account or connection was deleted during the action."""
+        if self.account:
+            is_author = self.account_name == self.account.username
+            self.account_uid = self.account.uid if is_author else ""
+        if self.cluster:
+            self.cluster_uid = self.cluster.uid
         with transaction.atomic():
             if not Account.objects.filter(pk=self.account_id or 0).exists():
                 self.account = None

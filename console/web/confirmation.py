@@ -5,6 +5,7 @@ from __future__ import annotations
 from django import forms
 from django.http import HttpRequest
 
+from console.domain.names import as_typed
 from console.models import Cluster
 from console.web.access import ConsoleRequest
 from console.web.forms import Form
@@ -30,4 +31,9 @@ def is_confirmed(request: ConsoleRequest) -> bool:
 def is_confirmed_for(request: HttpRequest, cluster: Cluster) -> bool:
     """Whether a destructive action is confirmed. On a production cluster, the user must have typed
     its name."""
-    return not cluster.is_production or typed_name(request) == cluster.name
+    return not cluster.is_production or as_typed(typed_name(request)) == as_typed(cluster.name)
+
+
+def confirmation_error(request: ConsoleRequest) -> str:
+    """Return the error for a POST that lacks the production cluster's name, otherwise ""."""
+    return WRONG_NAME if request.method == "POST" and not is_confirmed(request) else ""

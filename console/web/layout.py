@@ -13,6 +13,7 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.web.help import guide_of, help_of
 from console.web.redirects import reload_path
+from console.web.visibility import sees_all_results
 
 THEMES = ("system", "light", "dark")
 THEME_COOKIE = "keydeck_theme"
@@ -144,6 +145,7 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
                 MenuEntry(route, label, reverse(route, args=[cluster.slug]), key)
                 for route, label, key in pages
                 if role is not None and role >= REQUIRED_ROLES.get(route, Role.VIEWER)
+                if route != "snapshots" or sees_all_results(cluster, account)
             )
             groups.append(Group(heading, entries))
     console = [

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection, transaction
 
-from console.models import Account, AuditRow, LoginFailure
+from console.models import Account, AuditRow
 from console.serving.database_record import refuse_other_database
 from console.serving.first_start import ADMIN, check_database
 
@@ -44,7 +44,6 @@ class Command(BaseCommand):
         with transaction.atomic():
             Account.objects.filter(pk=account.pk).update(identity="")
             password = account.reset_password()
-            LoginFailure.objects.filter(username=account.username).delete()
             AuditRow.objects.create(
                 account_name="(command line)",
                 action="reset password",

@@ -11,6 +11,7 @@ from django.contrib.auth.password_validation import validate_password
 from django.contrib.sessions.models import Session
 from django.utils import timezone
 
+from console.domain.names import as_typed
 from console.domain.roles import Role
 from console.models import Account, Cluster, ClusterGrant, LinkRequest
 from console.web import sign_in_attempts
@@ -88,6 +89,7 @@ class NameForm(Form):
     def clean_username(self) -> str:
         username: str = self.cleaned_data["username"]
         if username != self.account.username:
+            username = as_typed(username)
             self.account.check_name(username)
         return username
 
@@ -131,7 +133,11 @@ class LinkForm(Form):
 class AccountForm(NameForm, SettingsForm):
     """A new or existing account, with a field `role-<pk>` for each cluster."""
 
-    is_active = forms.BooleanField(label="Allow sign-in", required=False)
+    is_active = forms.BooleanField(
+        label="Allow sign-in",
+        help_text="Clearing this signs the person out. Open pages stop updating within 10 seconds.",
+        required=False,
+    )
     is_admin = forms.BooleanField(
         label="Console admin",
         help_text="Has full access to all clusters, connections, accounts and the audit log.",
@@ -162,8 +168,9 @@ class AccountForm(NameForm, SettingsForm):
 
     def clean(self) -> None:
         data = self.cleaned_data
-        if self.account == self.request.user and not (data["is_admin"] and data["is_active"]):
-            self.add_error("is_admin", "You can't remove your own admin access. Ask another admin.")
+        for name in ("is_active", "is_admin"):
+            if self.account == self.request.user and not data[name]:
+                self.add_error(name, "You can't remove your own access. Ask another admin.")
         for name in self._suspended:
             if data.get(name) and name in self.changed_data:
                 self.add_error(name, CHANGE_HAS_NO_EFFECT)

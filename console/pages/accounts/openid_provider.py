@@ -188,4 +188,4 @@ def _as_provider_error() -> Iterator[None]:
             "details."
         ) from error
     except (OAuthError, JoseError, KeyError, ValueError) as error:
-        raise ProviderError(str(error)) from error
+        raise ProviderError(str(error).removesuffix(": ")) from error

@@ -178,7 +178,7 @@ def _check_new_name(name: str, identity: str, email: str) -> None:
     try:
         Account().check_name(name)
     except ValidationError as error:
-        existing = Account.objects.filter(username__iexact=name).first()
+        existing = Account.objects.named_like(name).first()
         if existing is None:
             raise NotAllowed(f"{error.messages[0]} Ask an admin.") from None
         LinkRequest.objects.update_or_create(

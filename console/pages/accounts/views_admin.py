@@ -8,11 +8,13 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
+from django.urls import reverse
 
 from console.audit_log import note, note_roles
 from console.models import Account, LinkRequest
 from console.pages.accounts.forms import AccountForm, LinkForm, NameForm, end_sessions, identity_of
 from console.web.access import Who, allow, as_console_admin
+from console.web.errors import AlreadyDone
 from console.web.layout import page_context
 
 
@@ -127,7 +129,9 @@ def link_account(request: HttpRequest, pk: int) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def delete_account(request: HttpRequest, pk: int) -> HttpResponse:
     """Delete an account. Admins can't delete their own, so one admin always remains."""
-    account = get_object_or_404(Account, pk=pk)
+    account = Account.objects.filter(pk=pk).first()
+    if account is None:
+        raise AlreadyDone("That account doesn't exist.", reverse("accounts"))
     if request.method != "POST" or account == request.user:
         context = page_context("accounts", account.username) | {"account": account}
         return render(request, "accounts/delete.html", context)

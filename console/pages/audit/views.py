@@ -8,10 +8,12 @@ from collections.abc import AsyncIterator
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.shortcuts import render
+from django.urls import reverse
 
 from console.models import AuditRow
 from console.pages.audit.forms import FilterForm
 from console.web.access import Who, allow
+from console.web.errors import plain
 from console.web.file_download import as_download
 from console.web.key_urls import number_of
 from console.web.layout import page_context
@@ -21,9 +23,13 @@ EXPORT_CHUNK_ROWS = 500
 
 
 @allow(Who.CONSOLE_ADMIN)
-def export(request: HttpRequest) -> StreamingHttpResponse:
+def export(request: HttpRequest) -> HttpResponse | StreamingHttpResponse:
     """Stream the rows that match the filter as NDJSON, newest first."""
-    rows = FilterForm(request, request.GET).rows()
+    form = FilterForm(request, request.GET)
+    if not form.is_valid():
+        back = reverse("audit", query=request.GET)
+        return plain(request, "Nothing was exported", "The filter is invalid.", 400, back=back)
+    rows = form.rows()
     response = StreamingHttpResponse(_ndjson_chunks(rows), content_type="application/x-ndjson")
     return as_download(response, "audit.ndjson")
 

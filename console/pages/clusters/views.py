@@ -9,18 +9,21 @@ from django.conf import settings
 from django.contrib import messages
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
+from django.urls import reverse
 
-from console.audit_log import note
+from console.audit_log import note, note_roles
 from console.cluster_api import check_endpoint, endpoint_spellings
 from console.cluster_api.personal_credentials import recall
 from console.cluster_api.probe import probe
 from console.domain.cluster.endpoints import obsolete_endpoints
+from console.domain.roles import Role
 from console.encryption import SecretLost
 from console.models import Account, Cluster, ContinuousBackup, SnapshotSchedule
 from console.monitoring.summary import Summary, last_poll, missing_endpoints_of, summaries
 from console.pages.clusters.forms import ClusterForm
 from console.web.access import Who, allow, as_console_admin
 from console.web.confirmation import WRONG_NAME, is_confirmed_for
+from console.web.errors import AlreadyDone
 from console.web.layout import page_context
 from console.web.redirects import next_path
 
@@ -122,16 +125,16 @@ def _form_with_all_members(request: HttpRequest, cluster: Cluster) -> ClusterFor
 def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     """Remove a cluster connection from the console, along with the accounts' roles for it. The
     cluster itself is not changed."""
-    cluster = get_object_or_404(Cluster, slug=slug)
+    cluster = Cluster.objects.filter(slug=slug).first()
+    if cluster is None:
+        raise AlreadyDone("That connection doesn't exist.", reverse("clusters"))
+    grants = cluster.grants.select_related("account")
     is_refused = request.method == "POST" and not is_confirmed_for(request, cluster)
     if request.method == "POST" and not is_refused:
-        note(
-            request,
-            "remove connection",
-            cluster.name,
-            cluster=cluster,
-            detail=_audit_detail(cluster),
-        )
+        for grant in grants:
+            note_roles(request, grant.account, {cluster: Role(grant.role)}, {})
+        detail = _audit_detail(cluster)
+        note(request, "remove connection", cluster.name, cluster=cluster, detail=detail)
         cluster.delete()
         messages.success(request, f"Connection {cluster.name} was removed.")
         return redirect("clusters")
@@ -139,7 +142,7 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     context = {
         **page_context("clusters", f"Remove {cluster.name}", cluster.name),
         "connection": cluster,
-        "grants": cluster.grants.select_related("account"),
+        "grants": grants,
         "snapshots": directory if directory.is_dir() else None,
         "has_schedule": SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).exists(),
         "has_continuous": ContinuousBackup.of(cluster).is_on and not cluster.backup_url,
@@ -157,9 +160,7 @@ def _test_connection(
     is_fragment = bool(request.headers.get("HX-Request"))
     if form.is_valid():
         try:
-            candidate = form.unsaved_cluster()
-            candidate.asks_sign_in = False  # the admin has no etcd session yet
-            result["probe"] = probe(candidate)
+            result["probe"] = probe(form.unsaved_cluster())
         except (ValueError, SecretLost) as error:
             result["probe_error"] = str(error)
     else:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from ipaddress import ip_network
 
 import pytest
 from django.conf import settings
 from django.test import Client as Browser
 from django.urls import reverse
+from django.utils.timezone import now
 
 from console.domain.accounts import throttle
 from console.domain.accounts.throttle import FREE_ATTEMPTS
@@ -359,3 +361,52 @@ def test_suspended_role_is_explained_and_not_changed_without_effect(ada: Account
 def test_missing_account_is_not_reported_in_the_words_of_django(db) -> None:
     page = browser_of(make_account("root")).get(reverse("account", args=[999]))
     assert page.status_code == 404 and "given query" not in page.text
+
+
+def test_password_reset_lifts_the_delay_after_wrong_passwords(ada, client: Browser) -> None:
+    for _ in range(FREE_ATTEMPTS):
+        sign_in(client, "wrong")
+    LoginFailure.objects.update(at=now() + timedelta(minutes=10))  # so that the delay can't end
+    assert sign_in(client).status_code == 429
+    page = browser_of(make_account("root")).post(reverse("reset_password", args=[ada.pk]))
+    assert sign_in(client, page.context["password"]).status_code == 302
+
+
+@pytest.mark.parametrize(
+    ("name", "is_taken"),
+    [
+        ("ärger weiß", True),
+        ("A\u0308rger Weiß", True),
+        ("Ärger  Weiß", True),
+        ("Ärger Weiss", False),
+    ],
+)
+def test_account_name_that_looks_like_another_is_refused(db, name: str, is_taken: bool) -> None:
+    make_account("Ärger Weiß")
+    page = browser_of(make_account("root")).post(reverse("new_account"), {"username": name})
+    assert errors(page) == ({"username"} if is_taken else set())
+
+
+def test_account_signs_in_with_its_name_as_shown(db, client: Browser) -> None:
+    root = browser_of(make_account("root"))
+    page = root.post(reverse("new_account"), {"username": "ada  king"})
+    assert sign_in(client, page.context["password"], username="ada king").status_code == 302
+
+
+@pytest.mark.parametrize("box", ["is_active", "is_admin"])
+def test_error_about_own_access_is_at_the_cleared_box(db, box: str) -> None:
+    root = make_account("root")
+    browser = browser_of(root)
+    form = form_with(browser.get(reverse("account", args=[root.pk])), box)
+    assert errors(form.submit(browser, {box: None})) == {box}
+
+
+def test_sidebar_offers_backups_only_to_accounts_that_may_open_them(db) -> None:
+    cluster = Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
+    olga = browser_of(make_account("olga", cluster, Role.OPERATOR))
+    root = browser_of(make_account("root"))
+    link = f"a[href='{reverse('snapshots', args=['one'])}']"
+    assert select(olga.get(reverse("password")), link)
+    Cluster.objects.update(asks_sign_in=True)
+    assert not select(olga.get(reverse("password")), link)
+    assert select(root.get(reverse("password")), link)

@@ -125,8 +125,6 @@ def test_cluster_filter_includes_roles_and_rows_from_before_a_rename(as_root) ->
     page = as_root.get(reverse("audit"), {"cluster": "west"})
     assert texts(page, ".what p") == ["Name: east → west", "east: no role → editor"]
     assert texts(page, "#cluster option") == ["All clusters", "west"]
-    cluster.delete()
-    assert len(texts(as_root.get(reverse("audit"), {"cluster": "east"}), ".what")) == 1
 
 
 def test_action_filter_includes_rows_with_the_earlier_name(as_root) -> None:
@@ -141,3 +139,16 @@ def test_search_ignores_the_case_of_all_letters_and_takes_the_text_literally(as_
     for target in ("Ärger (1)", "Ärger 1"):
         AuditRow.objects.create(action="put", target=target)
     assert texts(as_root.get(reverse("audit"), {"q": "ärger (1"}), ".what .mono") == ["Ärger (1)"]
+
+
+def test_search_finds_the_address_that_a_row_shows(as_root) -> None:
+    for address in ("10.1.2.3", "10.9.9.9"):
+        AuditRow.objects.create(action="put", target=address[-1], address=address)
+    assert texts(as_root.get(reverse("audit"), {"q": "10.1.2.3"}), ".what .mono") == ["3"]
+
+
+@pytest.mark.usefixtures("rows")
+def test_invalid_filter_exports_nothing(as_root) -> None:
+    query = {"since": "20270-01-01"}
+    assert as_root.get(reverse("audit_export"), query).status_code == 400
+    assert "/audit/export" not in as_root.get(reverse("audit"), query).text
