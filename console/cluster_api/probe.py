@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass
 
 from console.cluster_api.client_pool import client_config
@@ -18,7 +19,7 @@ from console.models import Cluster
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.admin.health.facts import Cause
-from kvserver.admin.health.observer import Observer, cause_of, failure_reason
+from kvserver.admin.health.observer import NO_TOKEN, Observer, cause_of, failure_reason
 from kvserver.client import CallFailed, Client
 from kvserver.client.tls import explained
 from kvserver.errors import Code
@@ -47,7 +48,6 @@ class ProbeResult:
     description: str
     hint: str = ""
     version: str = ""
-    cluster_id: str = ""
     member_id: str = ""
     round_trip_seconds: float | None = None
 
@@ -63,6 +63,10 @@ class Probe:
     ignores_tls: bool
     """Whether the connection has TLS settings, although its endpoints use http://."""
     members: int
+    splits: bool
+    """Whether the endpoints belong to different clusters."""
+    is_personal: bool
+    """Whether each person signs in, so that the connection needs no user."""
     other_endpoints: Sequence[str] = ()
     """The addresses of responding voters that aren't among the tested endpoints."""
 
@@ -70,22 +74,15 @@ class Probe:
     def is_good(self) -> bool:
         return (
             all(result.is_good for result in self.endpoints)
-            and not self.reading
+            and (not self.reading or (self.needs_user and self.is_personal))
             and not self.splits
             and not self.ignores_tls
-            and not self.is_user_unknown
+            and not (self.access and self.access.is_user_unknown)
         )
 
     @property
-    def is_user_unknown(self) -> bool:
-        """Whether the cluster accepts the client certificate, but has no user with its name."""
-        access = self.access
-        return bool(access and access.is_enabled and not (access.user or access.refusal))
-
-    @property
-    def splits(self) -> bool:
-        """Whether the endpoints belong to different clusters."""
-        return len({result.cluster_id for result in self.endpoints if result.cluster_id}) > 1
+    def needs_user(self) -> bool:
+        return self.reading == NO_TOKEN
 
 
 class _ProbeReader(Reader):
@@ -103,6 +100,9 @@ class _ProbeReader(Reader):
 def probe(cluster: Cluster) -> Probe:
     """Test a cluster connection, which may still be unsaved. Raises `ValueError` if its TLS
     certificates or private key are invalid."""
+    is_personal = not cluster.is_monitored
+    cluster = copy(cluster)
+    cluster.asks_sign_in = False  # test the stored user, because the admin has no etcd session yet
     with Client(client_config(cluster)).with_options(timeout_seconds=PROBE_SECONDS) as client:
         answers = fan_out(
             client,
@@ -118,9 +118,22 @@ def probe(cluster: Cluster) -> Probe:
         if not reading:
             with suppress(ClusterError):
                 access = own_access(_ProbeReader(cluster, client))
+        splits = _splits(client, answers)
     has_tls_settings = bool(cluster.tls_ca or cluster.tls_certificate or cluster.tls_server_name)
     ignores_tls = has_tls_settings and not cluster.endpoints.startswith("https://")
-    return Probe(results, reading, access, ignores_tls, members, untested_endpoints)
+    return Probe(
+        results, reading, access, ignores_tls, members, splits, is_personal, untested_endpoints
+    )
+
+
+def _splits(client: Client, answers: Sequence[EndpointResult]) -> bool:
+    """Whether the endpoints belong to different clusters. Another cluster rejects the token, and
+    etcd may also time out on it. The guard then asks for the cluster IDs without credentials."""
+    if len(answers) > 1 and any(answer.failure for answer in answers):
+        guard = EndpointGuard(client)
+        guard.check(PROBE_SECONDS)
+        return bool(guard.foreign)
+    return len({answer.response.header.cluster_id for answer in answers if answer.response}) > 1
 
 
 def _other_endpoints(client: Client, results: Sequence[ProbeResult]) -> list[str]:
@@ -142,14 +155,17 @@ def _result(client: Client, answer: EndpointResult, cluster_id: str) -> ProbeRes
             True,
             "is reachable",
             version=answer.response.version,
-            cluster_id=f"{header.cluster_id:x}",
             member_id=f"{header.member_id:x}",
             round_trip_seconds=answer.round_trip_seconds,
         )
     assert answer.failure is not None
     if cause_of(answer.failure) is Cause.CREDENTIALS:
-        # The endpoint works; only the credentials were rejected.
-        return ProbeResult(endpoint, True, f"rejected the request: {answer.failure.message}")
+        # The endpoint works if it only lacks a user, or if it knows the user and denies Status.
+        is_good = (
+            answer.failure.message == NO_TOKEN or answer.failure.code is Code.PERMISSION_DENIED
+        )
+        description = "is reachable" if is_good else f"rejected the user: {answer.failure.message}"
+        return ProbeResult(endpoint, is_good, description)
     failure = explained(client.config, answer.endpoint, answer.failure)
     description = failure_reason(failure)
     full_text = f"{failure.message} {description}"

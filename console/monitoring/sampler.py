@@ -9,12 +9,14 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from django.utils import timezone
 
-from console.cluster_api import NoLeader, Reader, check_endpoint
+from console.cluster_api import ClusterError, NoLeader, Reader, check_endpoint
+from console.cluster_api.own_access import count_keys, own_access
 from console.domain.cluster.endpoints import endpoints_to_add
 from console.models import Cluster
 from console.monitoring.known_events import DefragmentationStep, KnownEvents, known_events
@@ -23,6 +25,7 @@ from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Member, RevisionMismatch, Routes, SecondCluster, Server
 from kvserver.admin.health.model import Health, State
 from kvserver.admin.health.revision_check import has_revision_gap
+from kvserver.client.key_ranges import KeyRange
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
 """The threads that poll members, so that a page can stop waiting after a timeout."""
@@ -37,6 +40,8 @@ LEADER_SECONDS = 0.8
 """How long a request waits for the poll that shows whether the cluster has a leader."""
 SEARCH_SECONDS = 30.0
 """How often the console looks for a second cluster."""
+USER_CHECK_SECONDS = 30.0
+"""How often the console checks that a connection's client certificate names an etcd user."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +64,8 @@ class Poll:
     """When this process began to poll the cluster with the connection's present settings."""
     first_term: int = 0
     """The Raft term of the first leader that these polls have found."""
+    is_user_unknown: bool = False
+    """Whether the cluster has no user with the name in the connection's client certificate."""
 
     def servers(self, member: Member | None = None) -> list[Server]:
         """Return the server programs (Keydeck or etcd) that `member` may be running.
@@ -110,6 +117,21 @@ class _PollState:
     seen_at: dict[int, float] = field(default_factory=dict)
     last: dict[int, Member] = field(default_factory=dict)
     second_cluster: _SecondClusterSearch = field(default_factory=_SecondClusterSearch)
+    user_checked_at: float = float("-inf")
+    is_user_unknown: bool = False
+
+    def check_user(self, reader: Reader, now: float) -> None:
+        """Update `is_user_unknown`. A member reports its status to any trusted certificate."""
+        cluster = reader.cluster
+        is_by_certificate = cluster.tls_certificate and not (
+            cluster.etcd_user or cluster.asks_sign_in
+        )
+        if is_by_certificate and now - self.user_checked_at >= USER_CHECK_SECONDS:
+            self.user_checked_at = now
+            # Try a read first, because etcd writes each lookup of a user to its log.
+            is_denied = count_keys(reader, KeyRange.of(b"\0", b"")) is None
+            with suppress(ClusterError):
+                self.is_user_unknown = is_denied and own_access(reader).is_user_unknown
 
     def remember(self, members: Sequence[Member], now: float) -> None:
         """Store the status of the members that responded, and drop that of removed members."""
@@ -233,6 +255,8 @@ class Sampler:
         state.remember(members, now)
         if seen.leader and not state.first_term:
             state.first_term = seen.term
+        if seen.has_quorum:
+            state.check_user(reader, now)
         memory = state.memory.followed_by(seen)
         memory = replace(memory, revision_mismatch=_revision_mismatch(reader, seen, memory))
         step = events.defragmentation
@@ -274,6 +298,7 @@ class Sampler:
             memory=memory,
             polled_since=state.polled_since,
             first_term=state.first_term,
+            is_user_unknown=state.is_user_unknown,
         )
 
 

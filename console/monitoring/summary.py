@@ -24,6 +24,7 @@ from console.monitoring.alerts import console_verdict
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_SECONDS
 from kvserver.admin.health.facts import MemberStatus
+from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.model import Health, Severity
 
 WAIT_SECONDS = 0.8
@@ -39,6 +40,15 @@ SIGN_IN = Verdict(
     "Sign in",
     "etcd_sign_in",
     is_known=False,
+)
+UNKNOWN_USER = Verdict(
+    Severity.WARN,
+    "Unknown etcd user",
+    "The cluster has no user with the name in the connection's client certificate, so it denies "
+    "access to all keys. Create that user, or use another certificate.",
+    "View members",
+    "overview",
+    finding_id=FindingId.CREDENTIALS_REJECTED,
 )
 
 
@@ -153,6 +163,8 @@ def verdict_of(cluster: Cluster, poll: Poll | None) -> Verdict:
     verdict = UNKNOWN if _can_poll(cluster) else SIGN_IN
     if poll:
         verdict = verdict_for(poll.health, poll.seen_seconds)
+        if poll.is_user_unknown and verdict.severity < UNKNOWN_USER.severity:
+            verdict = UNKNOWN_USER
     other = console_verdict(cluster)
     return other if other and other.severity > verdict.severity else verdict
 
