@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from django.contrib import messages
-from django.http import HttpRequest, HttpResponse
+from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
+from django.urls import reverse
 
 from console.audit_log import Outcome, note
 from console.encryption import encrypt
@@ -12,6 +13,7 @@ from console.models import Delivery, NotificationTarget
 from console.monitoring.deliveries import send_test
 from console.pages.alerts.forms import RecipientForm, requested_row
 from console.web.access import Who, allow, as_console_admin
+from console.web.errors import AlreadyDone
 from console.web.key_urls import number_of
 from console.web.layout import page_context
 from console.web.pager import paginate
@@ -58,7 +60,10 @@ def test_recipient(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def remove_recipient(request: HttpRequest) -> HttpResponse:
-    recipient = requested_row(request, NotificationTarget.objects.all())
+    try:
+        recipient = requested_row(request, NotificationTarget.objects.all())
+    except Http404:
+        raise AlreadyDone("That recipient doesn't exist.", reverse("recipients")) from None
     if request.method != "POST":
         context = page_context("alerts", "Remove recipient") | {
             "recipient": recipient,

@@ -21,8 +21,9 @@ from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import attempt, plain
+from console.web.errors import AlreadyDone, attempt
 from console.web.forms import Form
+from console.web.key_urls import page_url
 from console.web.layout import page_context
 from kvserver.admin.health.model import Alarm, Health
 
@@ -44,7 +45,7 @@ def disarm(request: WriteRequest) -> HttpResponse:
     health = sampler.poll(request.cluster).health
     alarm = next((a for a in health.alarms if (a.kind, a.hex_id) == kind_and_member), None)
     if alarm is None or alarm.kind not in MEANINGS:
-        return plain(request, "Alarm not found", "This alarm isn't active.", 400)
+        raise AlreadyDone("That alarm isn't active.", page_url(request.cluster, "maintenance"))
     checks = _checks(request, alarm, health)
     has_failed_check = any(check.level == "danger" for check in checks)
     errors: dict[str, str] = {}

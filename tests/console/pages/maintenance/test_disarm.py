@@ -51,7 +51,7 @@ def test_disarming_one_alarm_leaves_the_other_active(as_operator, store, nospace
     row = AuditRow.objects.get()
     assert (row.action, row.outcome) == ("disarm alarm", "done")
     assert row.command.endswith(" alarm disarm")
-    assert as_operator.post(disarm, form).status_code == 400
+    assert as_operator.post(disarm, form).url == "/c/one/maintenance"
 
 
 def test_alarm_that_would_be_raised_again_is_disarmed_only_with_an_override(
@@ -87,6 +87,6 @@ def test_corrupt_alarm_is_disarmed_after_a_hash_check(as_operator, store) -> Non
 
 
 @pytest.mark.parametrize("member", ["", "4f", "<script>"])
-def test_disarming_an_inactive_alarm_is_rejected(as_operator, member: str) -> None:
+def test_disarming_an_inactive_alarm_leads_back(as_operator, member: str) -> None:
     form = {"kind": "NOSPACE", "member": member}
-    assert as_operator.get(reverse("disarm", args=["one"]), form).status_code == 400
+    assert as_operator.get(reverse("disarm", args=["one"]), form).url == "/c/one/maintenance"
