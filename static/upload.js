@@ -13,6 +13,7 @@
     0: SIGNED_OUT,
     401: SIGNED_OUT,
     413: "A proxy rejected the upload. It must allow request bodies of 16 MiB.",
+    507: "The console's disk is full. Free up space there, and then try again.",
   };
 
   function newToken() {

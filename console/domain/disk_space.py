@@ -1,4 +1,4 @@
-"""The disk space that the console leaves free.
+"""The disk space that the console leaves free, and the errors of a disk that is full anyway.
 
 The console's database, and by default a member, use the same disk as the console's large files:
 snapshots and their indexes, uploads, previews and the continuous backup. A member stops if its disk
@@ -6,6 +6,8 @@ is full, so all these files are written with the same reserve."""
 
 from __future__ import annotations
 
+import errno
+import sqlite3
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -16,6 +18,25 @@ BUFFERED_BYTES_MAX = 3 * 2**20
 """The data that SQLite may have accepted, but not yet written to its file."""
 RESERVE_BYTES = FREE_BYTES_MIN + BUFFERED_BYTES_MAX
 SMALL_PLAN_BYTES = 512 * 2**10
+DISK_FULL = (
+    "The console's disk is full. Free up space on the disks of its data directory, its temporary "
+    "files and its database, and then try again."
+)
+POSTGRES_DISK_FULL = "53100"
+
+
+def is_disk_full(error: BaseException | None) -> bool:
+    """Whether a full disk or an exceeded quota has caused `error`. Django wraps such errors."""
+    if error is None:
+        return False
+    # SQLite reports SHMSIZE if it opens a database, and has no space for the index of its WAL.
+    sqlite_codes = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+    return (
+        getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
+        or getattr(error, "sqlite_errorcode", None) in sqlite_codes
+        or getattr(error, "sqlstate", None) == POSTGRES_DISK_FULL
+        or is_disk_full(error.__context__)
+    )
 
 
 def room_in(directory: Path) -> Room:

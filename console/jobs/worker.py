@@ -21,6 +21,7 @@ from django.db import IntegrityError, OperationalError, transaction
 from django.utils.timezone import now
 
 from console.audit_log import client_address
+from console.domain.disk_space import DISK_FULL, is_disk_full
 from console.domain.job_data import JobResult, JobStep, StepState
 from console.domain.roles import Role
 from console.models import Account, Cluster, Job
@@ -197,7 +198,8 @@ class Worker:
         except Exception as error:
             log.exception("job %d failed", self.job.pk)
             state = Job.State.STOPPED
-            detail = f"Internal console error: {type(error).__name__}."
+            internal = f"Internal console error: {type(error).__name__}."
+            detail = DISK_FULL if is_disk_full(error) else internal
         for step in steps_of(self.job):
             if step["state"] == "running":
                 step["state"] = "aborted" if state == Job.State.ABORTED else "failed"

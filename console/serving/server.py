@@ -1,6 +1,7 @@
 """The console's web server: daphne, which is based on Twisted, with three additions.
 
-- A request gets status 413 if its body is too large, and 414 if its URL is too long.
+- A request gets status 413 if its body is too large, 507 if the disk has no space for it, and
+  414 if its URL is too long.
 - Sending pauses for a slow client, so that a large download isn't buffered in memory.
 - The connection closes if a view fails during its response, so that the browser stops waiting.
 
@@ -9,12 +10,15 @@ Importing this module installs daphne's reactor (Twisted's event loop)."""
 from __future__ import annotations
 
 import asyncio
+from io import BytesIO
 from typing import Any
 
 from daphne.http_protocol import WebRequest
 from daphne.server import Server
 from django.conf import settings
 from twisted.web.http import HTTPChannel
+
+from console.domain.disk_space import DISK_FULL, is_disk_full
 
 URL_TOO_LONG = (
     b"HTTP/1.1 414 URI Too Long\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
@@ -46,20 +50,31 @@ class Request(WebRequest):
         super().__init__(*args, parsePOSTFormSubmission=False)
         self.flow = FlowControl()
         self._body_bytes = 0
+        self._is_disk_full = False
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Store a part of the request body, or discard it if the body exceeds the size limit. The
-        error is sent later, because browsers read no response until they have sent the whole
-        body."""
+        """Store a part of the request body, or discard it if the body exceeds the size limit or the
+        free disk space. The error is sent later, because browsers read no response until they have
+        sent the whole body."""
         self._body_bytes += len(data)
-        if self._body_bytes <= settings.DATA_UPLOAD_MAX_MEMORY_SIZE:
-            super().handleContentChunk(data)
+        try:
+            if self._body_bytes <= settings.DATA_UPLOAD_MAX_MEMORY_SIZE and not self._is_disk_full:
+                self.content.write(data)
+                self.content.flush()
+        except OSError as error:
+            if not is_disk_full(error):
+                raise
+            self._is_disk_full = True
+            self.content.raw.close()  # closing the file itself would flush it again
+            self.content = BytesIO()
 
     def process(self) -> None:
         bytes_max = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
         if self._body_bytes > bytes_max:
             text = f"A request can have at most {bytes_max // 2**20} MiB. Nothing was changed."
             self.basic_error(413, b"Content Too Large", text)
+        elif self._is_disk_full:
+            self.basic_error(507, b"Insufficient Storage", DISK_FULL)
         else:
             super().process()
 

@@ -29,6 +29,7 @@ from console.cluster_api import (
     Unreachable,
 )
 from console.cluster_api.identity import describe_user
+from console.domain.disk_space import DISK_FULL, is_disk_full
 from console.domain.transfer.differences import BadPlan
 from console.encryption import SecretLost
 from console.jobs.transfer.plan import Expired
@@ -258,6 +259,8 @@ def _tried(request: HttpRequest) -> str:
 
 
 def bad_request(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
+    if is_disk_full(exception):  # Django takes a session that it can't save for a deleted one
+        return server_error(request)
     return plain(request, "Invalid request", _message(exception), 400)
 
 
@@ -282,12 +285,14 @@ def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
-    if isinstance(sys.exception(), OperationalError):
-        return setup_errors.database_unavailable()
-    text = "An internal error occurred. See the console's log for details."
     outcome = _outcome(request)
     # Don't claim that nothing was changed, because the request may have started a job that writes.
     outcome = "" if outcome == "unchanged" else OUTCOMES[outcome]
+    if is_disk_full(sys.exception()):
+        return setup_errors.disk_full(outcome)
+    if isinstance(sys.exception(), OperationalError):
+        return setup_errors.database_unavailable()
+    text = "An internal error occurred. See the console's log for details."
     return plain(request, "Something went wrong", f"{text} {outcome}".rstrip(), 500)
 
 
@@ -313,4 +318,6 @@ def _message(exception: Exception | None) -> str:
 
 def sentence(error: Exception) -> str:
     """Return an error's message with a capital first letter and a full stop."""
+    if isinstance(error, OSError) and is_disk_full(error):
+        return DISK_FULL
     return f"{str(error)[:1].upper()}{str(error)[1:].removesuffix('.')}."

@@ -1,4 +1,4 @@
-"""Error pages for a proxy or database that is set up incorrectly. Each names the setting to change.
+"""Error pages for a full disk, and for a proxy or database that is set up incorrectly.
 
 These pages are rendered without the request, and therefore without the session and the database.
 """
@@ -14,6 +14,7 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import render
 
+from console.domain.disk_space import DISK_FULL
 from kvserver import guides
 
 log = logging.getLogger(__name__)
@@ -21,6 +22,7 @@ SHOWN_HEADER_CHARACTERS_MAX = 260
 GUIDES = {
     "proxy": "console-setup#put-the-console-behind-nginx",
     "database": "console-setup#postgresql",
+    "disk": "console-setup#if-the-disk-is-full",
 }
 
 
@@ -93,6 +95,11 @@ def database_unavailable() -> HttpResponse:
         " the console's log, the database and KEYDECK_DATABASE_URL."
     )
     return _page("database", "Database unavailable", text, 503)
+
+
+def disk_full(outcome: str) -> HttpResponse:
+    """Explain a full disk. `outcome` says whether the request has changed the cluster."""
+    return _page("disk", "The disk is full", f"{DISK_FULL} {outcome}".rstrip(), 507)
 
 
 def _page(state: str, title: str, text: str, status: int) -> HttpResponse:
