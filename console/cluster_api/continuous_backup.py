@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
 from django.utils.timezone import get_current_timezone
 
-from console.cluster_api import conversion, snapshot_directory
+from console.cluster_api import conversion, saved_snapshots, snapshot_directory
 from console.cluster_api.client_pool import CHECK_SECONDS, clients
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.disk_space import RESERVE_BYTES
@@ -27,6 +27,11 @@ from console.domain.records import Key
 from console.models import Cluster
 from kvserver import backup
 from kvserver.client.key_ranges import prefix_range
+from kvserver.errors import BackupError
+
+VERIFY_SECONDS = 30.0
+DAMAGE_SEPARATOR = "\n\n"
+"""Precedes the description of a damaged file in a runner's `error`."""
 
 
 def directory_of(cluster: Cluster) -> Path:
@@ -57,13 +62,19 @@ class ConnectionRunner(backup.Runner):
 
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._cluster = cluster
+        self._damage = ""
         self._directory = directory_of(cluster)
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
         target = _target(self._directory, max(_target_numbers(self._directory), default=1))
         self._connection = clients.connect(with_stored_user(cluster))
         super().__init__(backup.Source(self._connection.client), target, policy)
 
+    @property
+    def error(self) -> str:
+        return self.progress.error + (DAMAGE_SEPARATOR + self._damage if self._damage else "")
+
     def start(self) -> None:
+        threading.Thread(target=self._verify, name="backup verification", daemon=True).start()
         threading.Thread(target=self._check_endpoints, name="backup guard", daemon=True).start()
         super().start()
 
@@ -76,6 +87,17 @@ class ConnectionRunner(backup.Runner):
         that are reachable again, and avoids addresses that now belong to another cluster."""
         while not self.stopping.wait(CHECK_SECONDS):
             self._connection.guard.check(CHECK_SECONDS)
+
+    def _verify(self) -> None:
+        """Verify the newest snapshot periodically. The runner itself only lists its files."""
+        while not self.stopping.is_set():
+            with suppress(BackupError):  # the runner reports it if the target is unreadable
+                stored = backup.read_catalog(self.target).snapshots
+                path = Path(self.target.url, stored[-1].name) if stored else None
+                damage = saved_snapshots.recent_damage_of(path) if path else ""
+                advice = "Delete that file, and the backup saves a new one"
+                self._damage = damage and f"{path} is damaged ({damage}). {advice}"
+            self.stopping.wait(VERIFY_SECONDS)
 
     def before_series(self) -> None:
         """Check the directory and the endpoints whenever the recording starts, or resumes after a

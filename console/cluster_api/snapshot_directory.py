@@ -11,6 +11,7 @@ from pathlib import Path
 
 from django.conf import settings
 
+from console.cluster_api.saved_snapshots import KEPT
 from console.models import Cluster, ContinuousBackup, Snapshot, SnapshotSchedule
 from kvserver.backup import NotInitialized, TargetError
 
@@ -22,7 +23,7 @@ def folder_of(cluster: Cluster) -> Path:
 def is_missing() -> bool:
     """Whether backups have been saved or turned on, but no connection's folder can be found."""
     is_in_use = (
-        Snapshot.objects.filter(state=Snapshot.State.VERIFIED).exists()
+        Snapshot.objects.filter(state__in=KEPT).exists()
         or SnapshotSchedule.objects.filter(is_on=True).exists()
         or ContinuousBackup.objects.filter(is_on=True).exists()
     )

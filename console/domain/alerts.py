@@ -6,8 +6,8 @@ says when to try again if the message couldn't be sent."""
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import datetime, timedelta
+from dataclasses import dataclass, replace
+from datetime import timedelta
 
 from console.domain.cluster.verdict import LINKS, MEMBERS
 from kvserver.admin.health.finding_ids import FindingId
@@ -26,7 +26,13 @@ RETRY_SECONDS_MAX = 300
 
 BACKUP_FAILED = "backup-failed"
 BACKUP_OVERDUE = "backup-overdue"
-BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
+NEW_TIMELINE = "new-timeline"
+BACKUP_KINDS = {
+    BACKUP_FAILED: "Backup failed",
+    BACKUP_OVERDUE: "Backup overdue",
+    NEW_TIMELINE: "New timeline",
+}
+"""The kinds of alerts about backups, and how their titles begin."""
 PART_OF_OUTAGE = (
     FindingId.MEMBER_DOWN,
     FindingId.MEMBER_UNKNOWN,
@@ -111,34 +117,30 @@ def _checks_min(finding: Finding, health: Health) -> int:
     return PLANNED_CHECKS_MIN if is_planned and health.has_quorum else CHECKS_MIN
 
 
-def backup_problems(failure: str | None, due_at: datetime, now: datetime) -> list[Problem]:
-    """Return the problems of scheduled backups: the latest backup has failed, or the next is
-    overdue. `failure` is the error of the latest backup, or None."""
-    problems = []
-    if failure is not None:
-        text = f"The latest backup failed. {failure}"
-        problems.append(
-            Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots", checks_min=1)
-        )
-    if now > due_at + BACKUP_GRACE:
-        text = f"The backup that was due on {due_at:%Y-%m-%d at %H:%M} UTC has not been saved."
-        problems.append(
-            Problem(BACKUP_OVERDUE, Severity.DANGER, "Backup overdue", text, "snapshots")
-        )
-    return problems
+def backup_failure(cause: str, text: str, checks_min: int = 1) -> Problem:
+    return Problem(BACKUP_FAILED, Severity.WARN, cause, text, "snapshots", checks_min)
 
 
-def continuous_backup_problems(error: str, *, is_lagging: bool) -> list[Problem]:
-    problems = []
-    if error:
-        text = f"The continuous backup is failing: {error}."
-        problems.append(Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots"))
-    if is_lagging:
-        text = f"The continuous backup is more than {LAG_MAX.seconds // 60} minutes behind."
-        problems.append(
-            Problem(BACKUP_OVERDUE, Severity.DANGER, "Backup overdue", text, "snapshots")
-        )
-    return problems
+def backup_delay(cause: str, text: str) -> Problem:
+    return Problem(BACKUP_OVERDUE, Severity.DANGER, cause, text, "snapshots")
+
+
+DIRECTORY_MISSING = backup_failure(
+    "snapshot directory missing", "The snapshot directory is missing, so nothing is backed up."
+)
+
+
+def one_problem_per_kind(problems: Sequence[Problem]) -> list[Problem]:
+    """Combine the problems of a cluster's backups, because a kind has only one open alert. The
+    title names all causes, so a new cause changes the title, which sends a new message."""
+    combined = []
+    for kind, heading in BACKUP_KINDS.items():
+        if causes := [problem for problem in dict.fromkeys(problems) if problem.kind == kind]:
+            title = f"{heading}: {', '.join(cause.title for cause in causes)}"
+            text = " ".join(cause.text for cause in causes)
+            earliest = min(causes, key=lambda cause: cause.checks_min)
+            combined.append(replace(earliest, title=title, text=text))
+    return combined
 
 
 def stall_problems(tasks: Sequence[str]) -> list[Problem]:

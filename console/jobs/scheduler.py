@@ -15,14 +15,15 @@ from django.utils.timezone import now
 
 from console.cluster_api import clients
 from console.cluster_api.personal_credentials import with_stored_user
+from console.cluster_api.saved_snapshots import archive
 from console.domain.backups import backup_index, uploads
 from console.jobs import partial_uploads, runner, worker
 from console.jobs.backups import snapshot_job
-from console.jobs.backups.snapshot_job import archive
 from console.jobs.transfer.plan import remove_old_plans
 from console.jobs.worker import create_for
 from console.models import Account, Cluster, Job, SnapshotSchedule
 from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
+from console.monitoring.scheduled_snapshots import SCHEDULE
 from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 5.0
@@ -92,7 +93,7 @@ def _needs_repeating(schedule: SnapshotSchedule) -> bool:
     only once, because the snapshot itself may have stopped the console."""
     jobs = list(Job.objects.filter(cluster_id=schedule.cluster_id, kind=Job.Kind.SNAPSHOT)[:2])
     interrupted = [job for job in jobs if job.state == Job.State.INTERRUPTED]
-    if not jobs or jobs[0].account_name != snapshot_job.SCHEDULE:
+    if not jobs or jobs[0].account_name != SCHEDULE:
         return False
     return interrupted == jobs[:1]
 
@@ -103,7 +104,7 @@ def start_snapshot(
     """Start a job that saves a snapshot. Raises Busy if one is already being saved."""
     job = create_for(cluster, account, Job.Kind.SNAPSHOT, snapshot_job.stages(), address=address)
     if is_scheduled:
-        job.account_name = snapshot_job.SCHEDULE
+        job.account_name = SCHEDULE
         job.save(update_fields=["account_name"])
     runner.launch(job)
     return job

@@ -30,9 +30,8 @@ from console.domain.alerts import (
     NOT_MONITORED,
     STORED_USER_REJECTED,
     Problem,
-    backup_problems,
     cluster_problems,
-    continuous_backup_problems,
+    one_problem_per_kind,
     stall_problems,
 )
 from console.domain.cluster.verdict import Verdict
@@ -48,9 +47,9 @@ from console.monitoring.background import (
     have_tasks_succeeded,
     stalled_tasks,
 )
-from console.monitoring.continuous_backup import backup_state
+from console.monitoring.continuous_backup import LAGGING, backup_state
 from console.monitoring.sampler import sampler
-from console.monitoring.scheduled_snapshots import schedule_state
+from console.monitoring.scheduled_snapshots import schedule_state, verify_newest
 from console.monitoring.ticker import Ticker
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.model import Severity
@@ -156,13 +155,11 @@ def _check_backups(cluster: Cluster) -> None:
     problems = []
     if ContinuousBackup.of(cluster).is_on:
         state = backup_state(cluster)
-        is_lagging = state.is_lagging if state.is_readable else _is_presumed_lagging(cluster)
-        problems += continuous_backup_problems(state.error, is_lagging=is_lagging)
-    if schedule := SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first():
-        snapshots = schedule_state(schedule)
-        failure = snapshots.failed_job.detail if snapshots.failed_job else None
-        problems += backup_problems(failure, snapshots.due_at, now())
-    problems = list({problem.kind: problem for problem in problems}.values())  # one alert per kind
+        problems += state.problems
+        if not state.is_readable and _is_presumed_lagging(cluster):
+            problems.append(LAGGING)
+    verify_newest(cluster)
+    problems = one_problem_per_kind(problems + schedule_state(cluster).problems)
     _update(cluster, cluster.alerts.filter(kind__in=BACKUP_KINDS), problems)
 
 

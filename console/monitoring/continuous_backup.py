@@ -13,13 +13,27 @@ from functools import cached_property
 
 from django.utils.timezone import now
 
-from console.cluster_api import continuous_backup
-from console.domain.alerts import LAG_MAX
+from console.cluster_api import continuous_backup, snapshot_directory
+from console.domain.alerts import (
+    BACKUP_FAILED,
+    CHECKS_MIN,
+    DIRECTORY_MISSING,
+    LAG_MAX,
+    NEW_TIMELINE,
+    Problem,
+    backup_delay,
+    backup_failure,
+)
 from console.models import Cluster, ContinuousBackup
+from kvserver.admin.health.model import Severity
 from kvserver.backup import Catalog, Loss, Period, list_losses
 from kvserver.errors import BackupError
 
 SERVICE_STATE_AGE_MAX = timedelta(seconds=60)
+LAGGING = backup_delay(
+    "continuous backup",
+    f"The continuous backup is more than {LAG_MAX.seconds // 60} minutes behind.",
+)
 
 _service_states: dict[int, BackupState] = {}
 """The last result of `state_for_page` for each connection with a backup service, by its ID."""
@@ -41,7 +55,8 @@ class BackupState:
     setting: ContinuousBackup
     spans: list[TimeSpan]
     """The periods and gaps, newest first."""
-    error: str
+    found: list[Problem]
+    """The problems that were found while reading the backup; `problems` has all."""
     is_readable: bool = True
     read_at: datetime = field(default_factory=now)
 
@@ -54,11 +69,19 @@ class BackupState:
             return "damaged"
         if self.is_lagging:
             return "lagging"
-        if self.error:
+        if any(problem.kind == BACKUP_FAILED for problem in self.found):
             return "failing"
         until = self.restorable_until
         changed_at = self.setting.changed_at  # None for a service
         return "starting" if not until or (changed_at and until < changed_at) else "on"
+
+    @property
+    def problems(self) -> list[Problem]:
+        """What the Backups page shows, and what raises alerts while the backup is on."""
+        problems = list(self.found)
+        if self.damage:
+            problems.append(_failure("incomplete", self.damage))
+        return [*problems, LAGGING] if self.is_lagging else problems
 
     @property
     def restorable_until(self) -> datetime | None:
@@ -96,17 +119,23 @@ class BackupState:
 
 def backup_state(cluster: Cluster) -> BackupState:
     setting = ContinuousBackup.of(cluster)
-    users_problem = ""
+    if setting.is_on and not cluster.backup_url and snapshot_directory.is_missing():
+        return BackupState(setting, [], [DIRECTORY_MISSING], is_readable=False)
     try:
         periods = continuous_backup.periods(cluster)
         spans = _spans(periods)
-        if periods and setting.is_on:
-            users_problem = periods[-1].users_problem(now().timestamp())
+        users = periods[-1].users_problem(now().timestamp()) if periods and setting.is_on else ""
     except (BackupError, OSError) as error:
-        return BackupState(setting, [], str(error), is_readable=False)
-    # If the console runs the backup, `setting.error` has the cause of `users_problem`.
-    failure = "; ".join(filter(None, (setting.error, users_problem)))
-    return BackupState(setting, spans, failure or _ambiguous_timeline_error(periods))
+        return BackupState(setting, [], [_failure("unreadable", str(error))], is_readable=False)
+    runner_error, _, damage = setting.error.partition(continuous_backup.DAMAGE_SEPARATOR)
+    errors = {"failing": runner_error, "damaged": damage, "missing users": users}
+    failures = [_failure(cause, error) for cause, error in errors.items() if error]
+    return BackupState(setting, spans, [*failures, *_timeline_notice(periods)])
+
+
+def _failure(cause: str, error: str) -> Problem:
+    text = f"The continuous backup is failing: {error}."
+    return backup_failure(f"continuous backup {cause}", text, CHECKS_MIN)
 
 
 def state_for_page(cluster: Cluster, *, is_refresh: bool) -> BackupState:
@@ -120,19 +149,23 @@ def state_for_page(cluster: Cluster, *, is_refresh: bool) -> BackupState:
     return state
 
 
-def _ambiguous_timeline_error(periods: list[Period]) -> str:
-    """Return an error text if a restore would have to choose between several timelines (different
-    histories of the cluster). Otherwise, return ""."""
+def _timeline_notice(periods: list[Period]) -> list[Problem]:
+    """Report it if a restore would have to choose between several timelines (different histories of
+    the cluster)."""
     if not periods:
-        return ""
+        return []
     target = periods[-1].target
     catalog = Catalog(target, tuple(period for period in periods if period.target == target), {})
     if len(catalog.candidates) == 1:
-        return ""
-    return (
-        "a restore needs a choice between timelines, because the cluster may have lost data. "
-        f"To compare them, run kvctl backup list {shlex.quote(target.url)}"
+        return []
+    url, ended = shlex.quote(target.url), catalog.candidates[-2].timeline
+    text = (
+        "A restore needs a choice between timelines, because the cluster may have lost data. "
+        f"Compare them with `kvctl backup list {url}`. If data is lost, restore it from timeline "
+        f"{ended}. When the cluster's data is right, delete that timeline with "
+        f"`kvctl backup delete {url} {ended}`."
     )
+    return [Problem(NEW_TIMELINE, Severity.WARN, "data may be lost", text, "snapshots")]
 
 
 def _spans(periods: list[Period]) -> list[TimeSpan]:

@@ -7,9 +7,13 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+
+from console.domain.backups import backup_index
 
 READ_BYTES = 1024 * 1024
 
@@ -31,14 +35,19 @@ class Archive:
         return resolved
 
     def remove(self, file: str) -> None:
-        """Delete a snapshot file if it exists. Raises ArchiveError if it can't be deleted."""
+        """Delete a snapshot file with its index, or a folder, if it exists. Raises ArchiveError if
+        it can't be deleted."""
+        path = self.path(file)
         try:
-            self.path(file).unlink(missing_ok=True)
+            if path.is_dir():
+                shutil.rmtree(path)
+            backup_index.drop(path)
+            path.unlink(missing_ok=True)
         except OSError as error:
             raise ArchiveError(f"{file}: {error.strerror or error}") from None
 
     def has(self, file: str) -> bool:
-        return self.path(file).is_file()
+        return os.path.isfile(self.path(file))
 
 
 def read_file(path: Path) -> Iterator[bytes]:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from console.cluster_api import snapshots
+from console.cluster_api.saved_snapshots import archive, verified_file
+from console.cluster_api.saved_snapshots import file_of as file_of
 from console.cluster_api.snapshots import BackupEntry
 from console.domain.backups import uploads
-from console.domain.backups.archive import Archive, ArchiveError
+from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import IndexedKey, build, index_path
 from console.domain.job_data import JobStep
-from console.jobs.backups.snapshot_job import archive
 from console.jobs.worker import Stopped, Worker, stage, steps_of
-from console.models import Cluster, Job, Snapshot
+from console.models import Job
 from kvserver.errors import BackupError
 from kvserver.storage.temporary import NoRoom
 
@@ -28,20 +27,6 @@ class Dependencies:
 
 def stages(file: str) -> list[JobStep]:
     return [stage(file, "open")]
-
-
-def file_of(cluster: Cluster, name: str) -> Path:
-    """Return the path of the cluster's snapshot file `name`. Raises ArchiveError if the file
-    doesn't exist or `name` contains a directory."""
-    snapshots: Archive = archive()
-    if not name or "/" in name or "\0" in name or name.startswith("."):
-        raise ArchiveError(f"{name[:80]!r} is not a snapshot of this cluster")
-    rows = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
-    saved = (row.file for row in rows if row.name == name)
-    path = snapshots.path(next(saved, f"{cluster.snapshot_directory}/{name}"))
-    if not os.path.isfile(path):  # `Path.is_file` raises if the name is too long
-        raise ArchiveError(f"the snapshot {name[:80]!r} was not found")
-    return path
 
 
 class OpenBackup(Worker):
@@ -57,7 +42,7 @@ class OpenBackup(Worker):
         self.begin(step)
         file_name = step["member"]
         try:
-            path = file_of(self.job.cluster, file_name)
+            path = verified_file(self.job.cluster, file_name)
             build(
                 index_path(path),
                 _entries(self.dependencies.read(str(path))),

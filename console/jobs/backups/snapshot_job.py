@@ -13,28 +13,26 @@ from datetime import timedelta
 from math import ceil
 from typing import Any, BinaryIO, Protocol
 
-from django.conf import settings
 from django.utils.timezone import now
 
 from console.audit_log import Outcome, etcdctl_for, note, recorded
 from console.cluster_api import ClusterError, Reader, snapshot_directory
 from console.cluster_api.maintenance import hashes_now
+from console.cluster_api.saved_snapshots import KEPT, archive
 from console.cluster_api.snapshots import SnapshotStream, backup_status
-from console.domain.backups import backup_index
-from console.domain.backups.archive import Archive, ArchiveError
+from console.domain.backups.archive import ArchiveError
 from console.domain.disk_space import RESERVE_BYTES, room_in
 from console.domain.job_data import JobStep
 from console.jobs.worker import Actor, Stopped, Worker, stage, steps_of
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
+from console.monitoring.scheduled_snapshots import SCHEDULE
 from kvserver import backup
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.hashes import majority
 from kvserver.admin.health.model import Health
 from kvserver.errors import BackupError
 
-SCHEDULE = "schedule"
-"""The account name that is recorded for scheduled snapshots."""
 RETRY_MINUTES = 15
 FAILURES = (ClusterError, ArchiveError, BackupError, OSError)
 
@@ -65,10 +63,6 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
         lambda: intact_source(reader, sampler.fresh(cluster).health),
         lambda member: SnapshotStream(reader, member),
     )
-
-
-def archive() -> Archive:
-    return Archive(settings.SNAPSHOT_DIR)
 
 
 def source(health: Health, wanted: str = "") -> Member | None:
@@ -247,7 +241,7 @@ def _target(folder: str) -> backup.Target:
 
 def _error_text(error: Exception) -> str:
     if isinstance(error, ClusterError):
-        return f"{error.endpoint}: {error.message}"
+        return f"the request to {error.endpoint} failed: {error.message}"
     return str(error)
 
 
@@ -282,9 +276,9 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     count_min = ceil(days * 24 * 60 / schedule.every_minutes) if schedule else 0
     retention = backup.Retention(seconds=days * 86400.0, snapshots=count, snapshots_min=count_min)
     deleted = backup.apply_retention(_target(folder), retention, now().timestamp())
-    verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
-    rows = list(verified.filter(file__in=[f"{folder}/{old.name}" for old in deleted]))
-    in_other_folders = verified.exclude(file__startswith=f"{folder}/").order_by("pk")
+    kept = cluster.snapshots.filter(state__in=KEPT)
+    rows = list(kept.filter(file__in=[f"{folder}/{old.name}" for old in deleted]))
+    in_other_folders = kept.exclude(file__startswith=f"{folder}/").order_by("pk")
     last_by_folder = {os.path.dirname(row.file): row for row in in_other_folders}
     newest_expired = max((row.pk for row in rows), default=0)
     rows += [
@@ -294,7 +288,6 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     ]
     detail = f"by retention: keep {count}" + (f", {days} days" if days else "")
     for row in rows:
-        backup_index.drop(archive().path(row.file))
         archive().remove(row.file)
         row.state = Snapshot.State.REMOVED
         row.detail = "by retention"

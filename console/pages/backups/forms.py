@@ -5,17 +5,26 @@ from __future__ import annotations
 from typing import Any
 
 from django import forms
+from django.http import HttpRequest
 
+from console.cluster_api import snapshot_directory
 from console.models import ContinuousBackup, Snapshot, SnapshotSchedule
+from console.web.errors import sentence
 from console.web.forms import CodeInput, Form, KeyField, NumberField, SettingsForm
+from kvserver.backup import TargetError
 
 UNITS = {"minutes": 1, "hours": 60, "days": 24 * 60}
 EVERY_MINUTES_MAX = 366 * 24 * 60
 COUNT_MAX = 10_000
+CONTINUOUS_FIELDS = ("is_continuous", "days")
 NEEDS_USER = "Automatic backups need a stored etcd user. Add one to this connection."
 
 
-class ScheduleForm(SettingsForm):
+class BackupSettingsForm(SettingsForm):
+    """The settings of both backups. A connection with a backup service has only the schedule."""
+
+    is_continuous = forms.BooleanField(required=False, label="Back up continuously")
+    days = forms.IntegerField(min_value=1, max_value=COUNT_MAX, label="Days to keep")
     is_on = forms.BooleanField(required=False, label="Take snapshots automatically")
     every = forms.IntegerField(min_value=1)
     unit = forms.ChoiceField(choices=[(unit, unit) for unit in UNITS])
@@ -28,6 +37,12 @@ class ScheduleForm(SettingsForm):
         help_text="0 for no limit",
     )
 
+    def __init__(self, request: HttpRequest, *args: Any, **options: Any) -> None:
+        super().__init__(request, *args, **options)
+        if self.request.cluster.backup_url:
+            for name in CONTINUOUS_FIELDS:
+                del self.fields[name]
+
     def clean_keep_days(self) -> int:
         days: int = self.cleaned_data["keep_days"] or 0
         return days
@@ -37,13 +52,26 @@ class ScheduleForm(SettingsForm):
         data["every_minutes"] = data.get("every", 0) * UNITS.get(data.get("unit", ""), 0)
         if data["every_minutes"] > EVERY_MINUTES_MAX:
             self.add_error("every", "Enter at most 366 days.")
-        if data["is_on"] and not self.request.cluster.is_monitored:
-            self.add_error("is_on", NEEDS_USER)
+        for switch in ("is_continuous", "is_on"):
+            if data.get(switch) and not self.initial[switch]:
+                self._prepare(switch)
+
+    def _prepare(self, switch: str) -> None:
+        """Check that a backup can be turned on, and create its directory."""
+        try:
+            if not self.request.cluster.is_monitored:
+                self.add_error(switch, NEEDS_USER)
+            elif not self.errors:
+                snapshot_directory.prepare(self.request.cluster)
+        except TargetError as error:
+            self.add_error(switch, sentence(error))
 
 
-def schedule_values(schedule: SnapshotSchedule) -> dict[str, Any]:
+def settings_values(schedule: SnapshotSchedule, continuous: ContinuousBackup) -> dict[str, Any]:
     every, unit = _in_largest_unit(schedule.every_minutes)
     return {
+        "is_continuous": continuous.is_on,
+        "days": continuous.keep_days,
         "is_on": schedule.is_on,
         "every": every,
         "unit": unit,
@@ -61,21 +89,6 @@ def interval_text(minutes: int) -> str:
 def _in_largest_unit(minutes: int) -> tuple[int, str]:
     unit = next(unit for unit in reversed(UNITS) if minutes % UNITS[unit] == 0)
     return minutes // UNITS[unit], unit
-
-
-class ContinuousForm(SettingsForm):
-    is_continuous = forms.BooleanField(required=False, label="Back up continuously")
-    days = forms.IntegerField(min_value=1, max_value=COUNT_MAX, label="Days to keep")
-
-    def clean(self) -> None:
-        if self.request.cluster.backup_url:
-            self.add_error("is_continuous", "A service outside the console runs this backup.")
-        elif self.cleaned_data["is_continuous"] and not self.request.cluster.is_monitored:
-            self.add_error("is_continuous", NEEDS_USER)
-
-
-def continuous_values(setting: ContinuousBackup) -> dict[str, Any]:
-    return {"is_continuous": setting.is_on, "days": setting.keep_days}
 
 
 class SnapshotFilterForm(Form):

@@ -6,6 +6,7 @@ from console.pages.backups import (
     views_backup,
     views_changes,
     views_page,
+    views_removal,
     views_snapshots,
     views_uploads,
 )
@@ -15,16 +16,7 @@ pages = [
     path("/maintenance/snapshots/live", views_page.live, name="snapshots_live"),
     path("/maintenance/snapshots/list", views_page.snapshot_list, name="snapshot_list"),
     path("/maintenance/snapshots/save", views_snapshots.save_snapshot, name="save_snapshot"),
-    path(
-        "/maintenance/snapshots/schedule",
-        views_snapshots.schedule_snapshots,
-        name="schedule_snapshots",
-    ),
-    path(
-        "/maintenance/snapshots/continuous",
-        views_snapshots.continuous_backup,
-        name="continuous_backup",
-    ),
+    path("/maintenance/snapshots/settings", views_snapshots.save_settings, name="backup_settings"),
     path(
         "/maintenance/snapshots/new-directory",
         views_snapshots.new_snapshot_directory,
@@ -46,7 +38,7 @@ pages = [
         views_uploads.upload_snapshot_piece,
         name="upload_snapshot_piece",
     ),
-    path("/maintenance/snapshots/remove", views_uploads.remove_upload, name="remove_upload"),
+    path("/maintenance/snapshots/remove", views_removal.remove_backup, name="remove_backup"),
     path("/maintenance/snapshots/browse", views_backup.browse, name="browse_snapshot"),
     path("/maintenance/snapshots/key", views_backup.snapshot_key, name="snapshot_key"),
     path("/history/backup", views_changes.backup_history, name="backup_history"),

@@ -13,6 +13,7 @@ from django.urls import reverse
 
 from console.audit_log import note
 from console.cluster_api import snapshots
+from console.cluster_api.saved_snapshots import file_of, label_of, row_of, verified_file
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import index_path
@@ -23,13 +24,12 @@ from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.jobs import runner, worker
 from console.jobs.backups import open_backup
-from console.jobs.backups.open_backup import file_of
 from console.models import Job
 from console.pages.backups.forms import PrefixForm, file_name_of
 from console.pages.keys.key_forms import SeenForm
 from console.pages.keys.writes import put_key, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import attempt, plain
+from console.web.errors import attempt, plain, sentence
 from console.web.key_urls import (
     InvalidInput,
     bytes_of,
@@ -58,17 +58,17 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         after = bytes_of(request.GET.get("after", ""))
         seen = number_of(request.GET.get("seen", "")) if after else 0
     except (ArchiveError, InvalidInput) as error:
-        return plain(request, CANNOT_OPEN, f"{error}.", 404)
+        return plain(request, CANNOT_OPEN, sentence(error), 404)
     form = PrefixForm(request, request.GET)
     prefix = form.cleaned_data["prefix"] if form.is_valid() else b""
     prefix_text = show(prefix)
-    context = page_context("snapshots", name) | {
+    context = page_context("snapshots", f"Snapshot {label_of(request.cluster, name)}") | {
         "form": form,
+        "is_removable": uploads.is_upload(name) or row_of(request.cluster, name),
         "file": name,
         "prefix_text": prefix_text,
         "prefix": prefix,
     }
-    context["is_upload"] = uploads.is_upload(name)
     index = index_path(path)
     if not index.exists():
         return render(request, "backups/backup.html", context)
@@ -117,15 +117,16 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     changed since the comparison."""
     name = request.GET.get("file", "")
     try:
-        path = file_of(request.cluster, name)
+        path = (verified_file if request.method == "POST" else file_of)(request.cluster, name)
         key = key_of(request)
         saved = _read_saved_key(path, key)
     except (ArchiveError, InvalidInput, BackupError, OSError) as error:
-        return plain(request, CANNOT_OPEN, f"{error}.", 404)
+        return plain(request, CANNOT_OPEN, sentence(error), 404)
     if saved is None:
         text = f"The snapshot doesn't contain the key {show(key)}, or hasn't been opened yet."
         return plain(request, "Key not found in the snapshot", text, 404)
     context = page_context("snapshots", show(key)) | {"file": name, "key": key, "saved": saved}
+    context["label"] = label_of(request.cluster, name)
     operation = f"Reading the key {show(key)}"
     with attempt(operation, **page_context("snapshots")):
         if request.method == "POST":

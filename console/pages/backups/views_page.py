@@ -12,22 +12,22 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import snapshot_directory
+from console.cluster_api.continuous_backup import directory_of
+from console.cluster_api.saved_snapshots import KEPT, archive, state_of
 from console.domain.backups import uploads
 from console.domain.disk_space import room_in
 from console.domain.roles import Role
 from console.jobs.backups import snapshot_job
-from console.models import Cluster, ContinuousBackup, Job, Snapshot, SnapshotSchedule
+from console.models import Cluster, Job, Snapshot
 from console.monitoring.continuous_backup import state_for_page
 from console.monitoring.sampler import sampler
-from console.monitoring.scheduled_snapshots import ScheduleState, schedule_state
+from console.monitoring.scheduled_snapshots import schedule_state
 from console.pages.backups.forms import (
-    ContinuousForm,
+    BackupSettingsForm,
     DownloadForm,
-    ScheduleForm,
     SnapshotFilterForm,
-    continuous_values,
     interval_text,
-    schedule_values,
+    settings_values,
 )
 from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
@@ -40,7 +40,7 @@ PAGE_SNAPSHOTS = 50
 LEVELS = {
     **dict.fromkeys(("on", "verified"), "ok"),
     **dict.fromkeys(("starting", "writing"), "info"),
-    **dict.fromkeys(("failing", "failed", "lagging", "overdue", "damaged"), "danger"),
+    **dict.fromkeys(("failing", "failed", "lagging", "overdue", "damaged", "missing"), "danger"),
 }
 """The style in which the state of a backup or of a snapshot is shown."""
 
@@ -51,17 +51,16 @@ def snapshots(request: ConsoleRequest) -> HttpResponse:
 
 
 def render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse:
-    """Render the page. To show a form's errors, pass the form by name: `schedule_form=form`."""
+    """Render the page. To show a form's errors, pass the form by name: `settings_form=form`."""
     cluster = request.cluster
     health = sampler.poll(cluster).health
     member = None if health.is_corrupt else snapshot_job.source(health)
     etcdctl = etcdctl_for(cluster)
     command = etcdctl.at(member.reached_at).line("snapshot save", "backup.db") if member else ""
-    setting = ContinuousBackup.of(cluster)
-    context = page_context("snapshots") | {
-        **_live_context(cluster, is_refresh=False),
-        "schedule_form": ScheduleForm(request, initial=schedule_values(schedule_of(cluster))),
-        "continuous_form": ContinuousForm(request, initial=continuous_values(setting)),
+    context = page_context("snapshots") | _live_context(cluster, is_refresh=False)
+    stored = settings_values(context["scheduled"].schedule, context["continuous"].setting)
+    context |= {
+        "settings_form": BackupSettingsForm(request, initial=stored),
         "download_form": DownloadForm(request, initial={"member": member and member.hex_id}),
         "found": _other_files(cluster),
         "upload_bytes_max": settings.UPLOAD_BYTES_MAX,
@@ -78,7 +77,7 @@ def render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse:
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the parts of the page that the browser refreshes, without calling the cluster.
 
-    The settings forms aren't among them, because each must keep the digest of the values that it
+    The settings form isn't among them, because it must keep the digest of the values that it
     shows (see `SettingsForm`)."""
     context = _live_context(request.cluster, is_refresh=True)
     return render(request, "backups/_live.html", context | {"oob": True})
@@ -86,43 +85,29 @@ def live(request: ConsoleRequest) -> HttpResponse:
 
 def _live_context(cluster: Cluster, *, is_refresh: bool) -> dict[str, Any]:
     continuous = state_for_page(cluster, is_refresh=is_refresh)
-    schedule = schedule_of(cluster)
-    scheduled = schedule_state(schedule) if schedule.is_on else None
+    scheduled = schedule_state(cluster)
     recent = _recent_snapshots(cluster)
-    last = next((row for row in recent if row.state == Snapshot.State.VERIFIED), None)
-    schedule_status = _schedule_status(scheduled, last)
+    has_notice = continuous.status == "on" and continuous.problems
     return {
         "continuous": continuous,
-        "continuous_level": LEVELS.get(continuous.status, ""),
-        "schedule": schedule,
+        "continuous_level": "warn" if has_notice else LEVELS.get(continuous.status, ""),
+        "may_remove_continuous": continuous.status == "off" and directory_of(cluster).exists(),
         "scheduled": scheduled,
-        "schedule_status": schedule_status,
-        "schedule_level": LEVELS.get(schedule_status, ""),
-        "interval": interval_text(schedule.every_minutes),
-        "last": last,
+        "schedule_level": LEVELS.get(scheduled.status, ""),
+        "interval": interval_text(scheduled.schedule.every_minutes),
         "rows": _table_rows(recent),
         "other_snapshots": cluster.snapshots.count() - len(recent),
         "running": cluster.jobs.filter(kind=Job.Kind.SNAPSHOT, state=Job.State.RUNNING).first(),
         "directory": snapshot_directory.folder_of(cluster),
         "missing_directory": snapshot_directory.is_missing() and settings.SNAPSHOT_DIR,
-        "free_bytes": room_in(snapshot_job.archive().directory).free_bytes(),
+        "free_bytes": room_in(archive().directory).free_bytes(),
     }
-
-
-def _schedule_status(state: ScheduleState | None, last_verified: Snapshot | None) -> str:
-    if state is None:
-        return "off"
-    if state.is_overdue:
-        return "overdue"
-    if state.failed_job:
-        return "failing"
-    return "on" if last_verified else "starting"
 
 
 def _recent_snapshots(cluster: Cluster) -> list[Snapshot]:
     """Return the newest verified snapshots, and the last failed or unfinished attempts since the
     oldest of them, newest first. Separate limits keep a long outage from hiding the usable ones."""
-    verified = list(cluster.snapshots.filter(state=Snapshot.State.VERIFIED)[:VERIFIED_SHOWN])
+    verified = list(cluster.snapshots.filter(state__in=KEPT)[:VERIFIED_SHOWN])
     attempts = cluster.snapshots.filter(
         state__in=(Snapshot.State.FAILED, Snapshot.State.WRITING),
         pk__gt=verified[-1].pk if verified else 0,
@@ -152,18 +137,9 @@ def snapshot_list(request: ConsoleRequest) -> HttpResponse:
     return render(request, "backups/snapshot_list.html", context, status=form.status)
 
 
-def _table_rows(rows: Iterable[Snapshot]) -> list[tuple[Snapshot, str, bool]]:
-    return [(row, LEVELS.get(row.state, ""), has_file(row)) for row in rows]
-
-
-def has_file(row: Snapshot) -> bool:
-    return row.state == Snapshot.State.VERIFIED and snapshot_job.archive().has(row.file)
-
-
-def schedule_of(cluster: Cluster) -> SnapshotSchedule:
-    return SnapshotSchedule.objects.filter(cluster=cluster).first() or SnapshotSchedule(
-        cluster=cluster
-    )
+def _table_rows(rows: Iterable[Snapshot]) -> list[tuple[Snapshot, str, str]]:
+    """Return each snapshot with its current state, and the style of that state."""
+    return [(row, state := state_of(row), LEVELS.get(state, "")) for row in rows]
 
 
 def _other_files(cluster: Cluster) -> list[tuple[str, int, datetime | None]]:
@@ -172,7 +148,7 @@ def _other_files(cluster: Cluster) -> list[tuple[str, int, datetime | None]]:
     directory = snapshot_directory.folder_of(cluster)
     if not directory.is_dir():
         return []
-    saved = cluster.snapshots.filter(state=Snapshot.State.VERIFIED).values_list("file", flat=True)
+    saved = cluster.snapshots.filter(state__in=KEPT).values_list("file", flat=True)
     known = {file.rpartition("/")[2] for file in saved}
     names = sorted(
         path.name

@@ -3,51 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import timedelta
+from typing import Any
 
 from django.conf import settings
 from django.contrib import messages
 from django.http import Http404, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
+from django.urls import reverse
 from django.utils.timezone import now
 
 from console.audit_log import Outcome, client_address, etcdctl_for, note, start_row
 from console.cluster_api import snapshot_directory
+from console.cluster_api.saved_snapshots import KEPT, state_of, verified_file
 from console.cluster_api.snapshots import MayBeOutdated, SnapshotStream
-from console.domain.backups.archive import read_file
+from console.domain.backups.archive import ArchiveError, read_file
 from console.domain.roles import Role
 from console.jobs import worker
 from console.jobs.backups import snapshot_job
 from console.jobs.scheduler import start_snapshot
 from console.models import ContinuousBackup, Snapshot
 from console.monitoring.sampler import sampler
+from console.monitoring.scheduled_snapshots import ScheduleState, schedule_state
 from console.pages.backups.forms import (
-    ContinuousForm,
+    CONTINUOUS_FIELDS,
+    BackupSettingsForm,
     DownloadForm,
-    ScheduleForm,
-    continuous_values,
     interval_text,
-    schedule_values,
+    settings_values,
 )
-from console.pages.backups.views_page import has_file, render_page, schedule_of
+from console.pages.backups.views_page import render_page
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain, sentence
 from console.web.file_download import FileDownload
-from console.web.forms import Form
 from console.web.layout import page_context
 from kvserver.backup import TargetError
-
-
-def _is_ready_to_save(form: Form, switch: str) -> bool:
-    """Validate a form of backup settings. If its field `switch` turns a backup on, also prepare the
-    snapshot directory, and show a failure as that field's error."""
-    if form.is_valid() and form.cleaned_data[switch] and not form.initial[switch]:
-        try:
-            snapshot_directory.prepare(form.request.cluster)
-        except TargetError as error:
-            form.add_error(switch, sentence(error))
-    return form.is_valid()
+from kvserver.errors import BackupError
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
@@ -67,61 +59,55 @@ def new_snapshot_directory(request: ConsoleRequest) -> HttpResponse:
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
-def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
-    """Save the snapshot schedule. This changes only the console's settings."""
-    schedule = schedule_of(request.cluster)
-    form = ScheduleForm.posted(request, initial=schedule_values(schedule))
-    if not _is_ready_to_save(form, "is_on"):
-        return render_page(request, schedule_form=form)
-    fields = form.cleaned_data
-    every = fields["every_minutes"]
-    count = fields["keep_count"]
-    days = fields["keep_days"]
-    schedule.is_on = fields["is_on"]
-    schedule.every_minutes = every
-    schedule.keep_count = count
-    schedule.keep_days = days
-    schedule.next_at = _next_due(request, every) if schedule.is_on else None
+def save_settings(request: ConsoleRequest) -> HttpResponse:
+    """Save the settings of each backup that the form changes. The other backup isn't saved, because
+    that would restart it and hide its delay."""
+    state = schedule_state(request.cluster)
+    stored = settings_values(state.schedule, ContinuousBackup.of(request.cluster))
+    form = BackupSettingsForm.posted(request, initial=stored)
+    if not form.is_valid():
+        return render_page(request, settings_form=form)
+    changes = form.changes()
+    if continuous := [changes.pop(name) for name in CONTINUOUS_FIELDS if name in changes]:
+        _save_continuous(request, form.cleaned_data, "; ".join(continuous))
+    if changes:
+        _save_schedule(request, state, form.cleaned_data, "; ".join(changes.values()))
+    if not (continuous or changes):
+        messages.info(request, "The settings are unchanged.")
+    return redirect("snapshots", request.cluster.slug)
+
+
+def _save_continuous(request: ConsoleRequest, fields: dict[str, Any], changes: str) -> None:
+    """Save the settings of the continuous backup; jobs/backups/continuous.py applies them."""
+    is_on = fields["is_continuous"]
+    values = {"is_on": is_on, "keep_days": fields["days"], "error": ""}
+    ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
+    action = "start continuous backup" if is_on else "stop continuous backup"
+    note(request, action, request.cluster.name, detail=changes, cluster=request.cluster)
+    messages.success(request, f"Continuous backup is {'on' if is_on else 'off'}.")
+
+
+def _save_schedule(
+    request: ConsoleRequest, state: ScheduleState, fields: dict[str, Any], changes: str
+) -> None:
+    """Save the schedule. The next snapshot is due one interval after the last usable one."""
+    schedule = state.schedule
+    for name in ("is_on", "every_minutes", "keep_count", "keep_days"):
+        setattr(schedule, name, fields[name])
+    due = state.last.taken_at + timedelta(minutes=schedule.every_minutes) if state.last else now()
+    schedule.next_at = max(due, now()) if schedule.is_on else None
     schedule.account = request.user
     schedule.account_name = request.user.username
     schedule.save()
-    detail = f"every {interval_text(every)}, keep {count}"
-    if days:
-        detail += f", {days} days"
+    detail = f"every {interval_text(schedule.every_minutes)}, keep {schedule.keep_count}"
+    if schedule.keep_days:
+        detail += f", {schedule.keep_days} days"
     action = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
-    if changes := form.describe_changes():
-        note(request, action, request.cluster.name, detail=changes, cluster=request.cluster)
+    note(request, action, request.cluster.name, detail=changes, cluster=request.cluster)
     messages.success(
         request,
         f"Snapshots scheduled: {detail}." if schedule.is_on else "Scheduled snapshots are off.",
     )
-    return redirect("snapshots", request.cluster.slug)
-
-
-@allow(Role.OPERATOR, "POST", all_keys=True)
-def continuous_backup(request: ConsoleRequest) -> HttpResponse:
-    """Save the settings of the continuous backup; jobs/backups/continuous.py applies them."""
-    setting = ContinuousBackup.of(request.cluster)
-    form = ContinuousForm.posted(request, initial=continuous_values(setting))
-    if not _is_ready_to_save(form, "is_continuous"):
-        return render_page(request, continuous_form=form)
-    is_on = form.cleaned_data["is_continuous"]
-    days = form.cleaned_data["days"]
-    values = {"is_on": is_on, "keep_days": days, "error": ""}
-    ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
-    action = "start continuous backup" if is_on else "stop continuous backup"
-    if changes := form.describe_changes():
-        note(request, action, request.cluster.name, detail=changes, cluster=request.cluster)
-    messages.success(request, f"Continuous backup is {'on' if is_on else 'off'}.")
-    return redirect("snapshots", request.cluster.slug)
-
-
-def _next_due(request: ConsoleRequest, every_minutes: int) -> datetime:
-    """Return when the next snapshot is due: one interval after the last successful one, or now if
-    that time has passed or there is no snapshot."""
-    last = request.cluster.snapshots.filter(state=Snapshot.State.VERIFIED).first()
-    due = last.taken_at + timedelta(minutes=every_minutes) if last else now()
-    return max(due, now())
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
@@ -172,9 +158,13 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
 def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
     """Send a saved snapshot to the browser. Raises `Http404` if it no longer exists."""
     saved = Snapshot.objects.filter(cluster=request.cluster, pk=snapshot).first()
-    if saved is None or not has_file(saved):
+    if saved is None or state_of(saved) not in KEPT:
         raise Http404("The snapshot or its file was not found.")
-    path = snapshot_job.archive().path(saved.file)
+    try:
+        path = verified_file(request.cluster, saved.name)
+    except (ArchiveError, BackupError, OSError) as error:
+        back = reverse("snapshots", args=[request.cluster.slug])
+        return plain(request, "This snapshot can't be downloaded", sentence(error), 409, back=back)
     row = start_row(request, "download saved snapshot", saved.name)
 
     def on_finish(failure: str) -> None:

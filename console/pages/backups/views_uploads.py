@@ -1,29 +1,26 @@
-"""Views that upload a snapshot from the user's machine, and delete an uploaded snapshot."""
+"""Views that upload a snapshot from the user's machine."""
 
 from __future__ import annotations
 
 from django.conf import settings
 from django.contrib import messages
 from django.http import HttpResponse
-from django.shortcuts import redirect, render
+from django.shortcuts import redirect
 from django.utils.timezone import now
 
 from console.audit_log import note
 from console.cluster_api import snapshot_directory
-from console.domain.backups import backup_index, uploads
+from console.cluster_api.saved_snapshots import archive
+from console.domain.backups import uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.disk_space import room_in
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.backups import open_backup
-from console.jobs.backups.open_backup import file_of
-from console.jobs.backups.snapshot_job import archive
 from console.models import Job
-from console.pages.backups.forms import file_name_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain, sentence
 from console.web.key_urls import page_url
-from console.web.layout import page_context
 from console.web.uploads import UploadForm, receive_piece
 from kvserver.backup import TargetError, open_target
 from kvserver.storage.temporary import NoRoom
@@ -71,39 +68,6 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
                 "finished reading another snapshot."
             ),
         )
-        return redirect(_browse_url(request, name))
+        return redirect(page_url(request.cluster, "browse_snapshot", file=name))
     runner.launch(job)
     return redirect("job", request.cluster.slug, job.pk)
-
-
-def _browse_url(request: ConsoleRequest, name: str) -> str:
-    return page_url(request.cluster, "browse_snapshot", file=name)
-
-
-@allow(Role.OPERATOR, "GET", "POST", all_keys=True)
-def remove_upload(request: ConsoleRequest) -> HttpResponse:
-    """Delete the uploaded snapshot `file`, after a confirmation."""
-    name = file_name_of(request)
-    try:
-        path = file_of(request.cluster, name)
-    except ArchiveError as error:
-        return plain(request, "Backup not found", f"{error}.", 404)
-    if not uploads.is_upload(path.name):
-        text = (
-            "Only uploaded backups can be removed here. Saved snapshots "
-            "follow the retention settings."
-        )
-        return plain(request, "This file can't be removed", text, 400)
-    if request.method == "POST":
-        backup_index.drop(path)
-        archive().remove(f"{request.cluster.snapshot_directory}/{path.name}")
-        note(request, "remove upload", path.name, cluster=request.cluster)
-        messages.success(request, f"Removed {path.name}.")
-        return redirect("snapshots", request.cluster.slug)
-    context = page_context("snapshots", "Remove backup") | {
-        "file": path.name,
-        "size_bytes": path.stat().st_size,
-        "ends_at": uploads.ends_at(path.name),
-        "back": _browse_url(request, path.name),
-    }
-    return render(request, "backups/remove_upload.html", context)

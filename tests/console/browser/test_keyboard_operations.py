@@ -343,10 +343,10 @@ def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(
     keys.open("/c/local/maintenance/snapshots")
     keys.tick("Take snapshots automatically")
     keys.field("Snapshots to keep", "3", role="spinbutton")
-    keys.button("Save schedule")
+    keys.button("Save settings")
     expect(page.locator(".toasts")).to_contain_text("keep 3")
     keys.tick("Take snapshots automatically")
-    keys.button("Save schedule")
+    keys.button("Save settings")
     expect_success(page)
     expect(page.locator("[name=is_on]")).not_to_be_checked()
 
@@ -375,7 +375,7 @@ def test_uploaded_backup_is_opened_and_deleted_by_keyboard(
     expect(page.locator("#kept")).to_contain_text("/keyboard/key")
     keys.link("Remove…")
     keys.confirm("Remove backup")
-    expect(page.locator(".toasts")).to_contain_text("Removed upload-")
+    expect(page.locator(".toasts")).to_contain_text("Removed the snapshot upload-")
 
 
 def test_users_roles_and_authentication_are_managed_by_keyboard(

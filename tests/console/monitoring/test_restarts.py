@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from django.utils.timezone import now
 
-from console.cluster_api import Reader, clients
+from console.cluster_api import Reader, clients, snapshot_directory
 from console.jobs import runner, worker
 from console.jobs.scheduler import start_due_snapshots
 from console.models import Alert, Cluster, Job, SnapshotSchedule
@@ -107,6 +107,13 @@ def test_problem_that_needs_several_polls_is_resolved_only_after_them(fake, monk
     assert [alert.kind for alert in fake.alerts()] == ["member-down"]
 
 
+@pytest.fixture
+def directory(fake, settings, tmp_path) -> None:
+    settings.SNAPSHOT_DIR = tmp_path
+    snapshot_directory.prepare(fake.cluster)
+
+
+@pytest.mark.usefixtures("directory")
 def test_interrupted_snapshot_is_repeated_once_before_it_counts_as_failed(
     fake, monkeypatch
 ) -> None:
@@ -120,10 +127,13 @@ def test_interrupted_snapshot_is_repeated_once_before_it_counts_as_failed(
     assert start_due_snapshots() == []
 
 
+@pytest.mark.usefixtures("directory")
 def test_interrupted_snapshot_does_not_resolve_an_earlier_failure(fake) -> None:
     SnapshotSchedule.objects.create(cluster=fake.cluster, is_on=True)
     for state in (Job.State.STOPPED, Job.State.INTERRUPTED):
-        fake.cluster.jobs.create(kind=Job.Kind.SNAPSHOT, state=state, heartbeat_at=now())
+        fake.cluster.jobs.create(
+            kind=Job.Kind.SNAPSHOT, account_name="schedule", state=state, heartbeat_at=now()
+        )
     alerts.check_backups()
     assert Alert.objects.firing().get().kind == "backup-failed"
 

@@ -131,7 +131,7 @@ def test_process_with_another_secret_key_is_rejected(consoles, postgres, server,
 def schedule_backups(console: ServeProcess, admin: Admin) -> None:
     """Turn on daily backups. The first one is due at once."""
     form = {"is_on": "on", "every": "1", "unit": "days", "keep_count": "7", "keep_days": "0"}
-    assert admin.submit(console, "/c/local/maintenance/snapshots/schedule", **form).ok
+    assert admin.submit(console, "/c/local/maintenance/snapshots/settings", days="7", **form).ok
 
 
 def test_background_work_recovers_from_a_database_restart_and_runs_once(

@@ -82,7 +82,7 @@ OBJECTS: dict[str, list[str]] = {
     "free_space": ["/c/local/maintenance/free-space?member={member}"],
     "disarm": ["/c/local/maintenance/disarm?kind=NOSPACE&member={member}"],
     "browse_snapshot": ["/c/local/maintenance/snapshots/browse?file={file}"],
-    "remove_upload": ["/c/local/maintenance/snapshots/remove?file={upload}"],
+    "remove_backup": ["/c/local/maintenance/snapshots/remove?file={upload}"],
     "snapshot_key": ["/c/local/maintenance/snapshots/key?file={file}&key=/app/config"],
     "busiest_keys": ["/c/local/members/clients/keys" + more for more in ("", "?count")],
     "end_client": [

@@ -59,7 +59,7 @@ DANGER_LEVELS: dict[str, Action] = {
     **dict.fromkeys(("new_cluster", "edit_cluster"), Action(1)),
     **dict.fromkeys(("new_account", "account", "rename_account"), Action(1)),
     **dict.fromkeys(("recipients", "silence", "end_silence"), Action(1)),
-    **dict.fromkeys(("schedule_snapshots", "continuous_backup", "save_snapshot"), Action(1)),
+    **dict.fromkeys(("backup_settings", "save_snapshot"), Action(1)),
     **dict.fromkeys(
         ("upload_snapshot", "upload_snapshot_piece", "new_snapshot_directory"), Action(1)
     ),
@@ -90,7 +90,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "link_account": Action(2),
     "delete_account": Action(2),
     "remove_recipient": Action(2, "?id=1"),
-    "remove_upload": Action(2),
+    "remove_backup": Action(2),
     # 3: a plan page
     "remove_cluster": Action(3),
     "preview": Action(3),
@@ -109,7 +109,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "disable_auth": Action(4),
 }
 
-NEED_A_JOB = {"preview", "remove_upload"}
+NEED_A_JOB = {"preview", "remove_backup"}
 """These pages show the result of a job, and have tests in pages/transfer and pages/backups."""
 ON_THE_PAGE = [
     name for name, action in DANGER_LEVELS.items() if action.level >= 2 and name not in NEED_A_JOB

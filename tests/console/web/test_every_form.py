@@ -169,12 +169,11 @@ CASES = {
         {"prefix": "/app/", "revision": "{revision}", "deletes": "on"},
         [*SOURCE_MISTAKES, ("revision", "99999999")],
     ),
-    "schedule_snapshots": Case(
+    "backup_settings": Case(
         BACKUPS,
-        {"every": "2", "keep_count": "3", "is_on": "on"},
-        [("every", "999"), ("keep_count", "0")],
+        {"every": "2", "keep_count": "3", "is_on": "on", "days": "3", "is_continuous": "on"},
+        [("every", "999"), ("keep_count", "0"), ("days", "0")],
     ),
-    "continuous_backup": Case(BACKUPS, {"days": "3", "is_continuous": "on"}, [("days", "0")]),
 }
 """The forms, by the route to which they are sent. More words can follow the route."""
 
@@ -182,7 +181,7 @@ TESTED_ELSEWHERE = {
     "upload_snapshot",  # a job checks the file (pages/backups/test_uploads.py)
 }
 CONFIRMATION_FIELDS = {"confirm", "reason"}
-SETTINGS = ["account", "edit_cluster", "schedule_snapshots", "continuous_backup"]
+SETTINGS = ["account", "edit_cluster", "backup_settings"]
 NOT_SETTINGS = {"is_replaced", "forget_secrets"}
 """Checkboxes that request an action, and so are clear when the form is opened again."""
 OTHER_TEXTS = {

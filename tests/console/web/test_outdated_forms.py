@@ -30,13 +30,12 @@ def case(request, cluster: Cluster, settings, tmp_path) -> Case:
     settings.SNAPSHOT_DIR = tmp_path
     connection = reverse("edit_cluster", args=["one"])
     backups = reverse("snapshots", args=["one"])
-    schedule = reverse("schedule_snapshots", args=["one"])
-    continuous = reverse("continuous_backup", args=["one"])
+    save = reverse("backup_settings", args=["one"])
     account = reverse("account", args=[make_account("ada", cluster).pk])
     return {
         "connection": Case(connection, connection, "asks_sign_in", {"name": "renamed"}),
-        "schedule": Case(backups, schedule, "is_on", {"keep_count": "3"}),
-        "continuous": Case(backups, continuous, "is_continuous", {"days": "3"}),
+        "schedule": Case(backups, save, "is_on", {"keep_count": "3"}),
+        "continuous": Case(backups, save, "is_continuous", {"days": "3"}),
         "account": Case(account, account, "is_admin", {f"role-{cluster.pk}": "3"}),
     }[request.param]
 

@@ -16,7 +16,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import continuous_backup
+from console.cluster_api import continuous_backup, saved_snapshots, snapshot_directory
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import monitored_clusters
 from console.domain.alerts import CHECKS_MIN, LAG_MAX, NOT_MONITORED
@@ -579,19 +579,31 @@ def backup_alerts(later: timedelta) -> set[str]:
     return firing()
 
 
-def test_backup_becomes_overdue_although_its_schedule_and_snapshot_are_in_the_future(prod) -> None:
+@pytest.fixture
+def saved(prod: Cluster, settings, tmp_path, monkeypatch) -> dict[str, str]:
+    """The fields of a snapshot whose file exists, and counts as intact."""
+    settings.SNAPSHOT_DIR = tmp_path
+    snapshot_directory.prepare(prod)
+    (tmp_path / "saved.db").touch()
+    monkeypatch.setattr(saved_snapshots, "recent_damage_of", lambda path: "")
+    return {"state": Snapshot.State.VERIFIED, "file": "saved.db"}
+
+
+def test_backup_becomes_overdue_although_its_schedule_and_snapshot_are_in_the_future(
+    prod, saved
+) -> None:
     with clock_ahead(YEARS):
         SnapshotSchedule.objects.create(cluster=prod, is_on=True)
-        Snapshot.objects.create(cluster=prod, state=Snapshot.State.VERIFIED)
+        Snapshot.objects.create(cluster=prod, **saved)
     assert not backup_alerts(timedelta())
     assert backup_alerts(timedelta(hours=1)) == {"backup-overdue"}
 
 
-def test_snapshot_from_a_slightly_faster_clock_is_not_overdue(prod) -> None:
+def test_snapshot_from_a_slightly_faster_clock_is_not_overdue(prod, saved) -> None:
     with clock_ahead(timedelta(days=-9)):
         SnapshotSchedule.objects.create(cluster=prod, is_on=True)
     with clock_ahead(timedelta(seconds=5)):
-        Snapshot.objects.create(cluster=prod, state=Snapshot.State.VERIFIED)
+        Snapshot.objects.create(cluster=prod, **saved)
     assert not backup_alerts(timedelta())
 
 

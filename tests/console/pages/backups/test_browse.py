@@ -8,6 +8,7 @@ import pytest
 from django.urls import reverse
 
 from console.cluster_api import Reader, snapshots
+from console.cluster_api.saved_snapshots import file_of
 from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups import backup_index
 from console.domain.backups.archive import ArchiveError
@@ -16,7 +17,6 @@ from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
 from console.jobs.backups import open_backup as open_job
-from console.jobs.backups.open_backup import file_of
 from console.models import AuditRow, Job
 from kvserver.admin.snapshot_files import backup_record, backup_records
 from kvserver.client.key_ranges import prefix_range
@@ -251,7 +251,7 @@ def test_damaged_backup_is_rejected(cluster, olga, store, prefix, directory) -> 
     browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
     job = Job.objects.get()
     assert job.state == "stopped"
-    assert "expected sha256" in job.detail
+    assert "damaged (its checksum is wrong)" in job.detail
     assert not index_path(path).exists()
 
 

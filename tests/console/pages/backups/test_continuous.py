@@ -37,7 +37,7 @@ pytestmark = pytest.mark.integration
 
 SECONDS_MAX = 120
 PAGE, SETTINGS, RESTORE = (
-    reverse(name, args=["one"]) for name in ("snapshots", "continuous_backup", "restore_keys")
+    reverse(name, args=["one"]) for name in ("snapshots", "backup_settings", "restore_keys")
 )
 
 
@@ -303,12 +303,13 @@ def test_period_in_the_future_does_not_hide_the_lag(cluster, as_admin, turned_on
 
 
 def test_settings_are_checked_saved_and_audited(cluster, as_admin) -> None:
-    assert errors(as_admin.post(SETTINGS, {"is_continuous": "on", "days": "0"})) == {"days"}
+    off = {"days": "3", "every": "1", "unit": "days", "keep_count": "7"}
+    on = off | {"is_continuous": "on"}
+    assert errors(as_admin.post(SETTINGS, on | {"days": "0"})) == {"days"}
     assert not ContinuousBackup.objects.exists()
-    page = as_admin.post(SETTINGS, {"is_continuous": "on", "days": "3"}, follow=True)
-    assert "continuous-starting" in states(page)
+    assert "continuous-starting" in states(as_admin.post(SETTINGS, on, follow=True))
     assert ContinuousBackup.of(cluster).keep_days == 3
-    assert "continuous-off" in states(as_admin.post(SETTINGS, {"days": "3"}, follow=True))
+    assert "continuous-off" in states(as_admin.post(SETTINGS, off, follow=True))
     actions = {row.action for row in AuditRow.objects.all()}
     assert actions == {"start continuous backup", "stop continuous backup"}
 

@@ -16,7 +16,8 @@ from tests.console.support.pages import errors, select, states, text_of
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK
 
-SCHEDULE = {"is_on": "on", "every": "6", "unit": "hours", "keep_count": "4"}
+SETTINGS = {"days": "7", "every": "6", "unit": "hours", "keep_count": "4"}
+SCHEDULE = SETTINGS | {"is_on": "on"}
 
 
 @pytest.fixture(autouse=True)
@@ -50,8 +51,8 @@ def test_nothing_is_written_to_the_mount_point_of_a_missing_disk(
     for slug in ("one", "new"):
         assert "directory-missing" in states(as_admin.get(url("snapshots", slug)))
         assert "mount their disk" in save(as_admin, slug).detail
-    assert errors(as_admin.post(url("schedule_snapshots"), SCHEDULE)) == {"is_on"}
-    turned_on = as_admin.post(url("continuous_backup"), {"is_continuous": "on", "days": "3"})
+    assert errors(as_admin.post(url("backup_settings"), SCHEDULE)) == {"is_on"}
+    turned_on = as_admin.post(url("backup_settings"), SETTINGS | {"is_continuous": "on"})
     assert errors(turned_on) == {"is_continuous"} and not ContinuousBackup.objects.exists()
     upload = as_admin.post(url("upload_snapshot"), {"file": SimpleUploadedFile("x.db", b"x")})
     assert upload.status_code == 507 and "mount their disk" in upload.text
@@ -63,9 +64,9 @@ def test_nothing_is_written_to_the_mount_point_of_a_missing_disk(
 def test_schedule_without_its_disk_fails_until_a_new_directory_is_started(
     cluster, as_admin, directory
 ) -> None:
-    as_admin.post(url("schedule_snapshots"), SCHEDULE)
+    as_admin.post(url("backup_settings"), SCHEDULE)
     unmount(directory)
-    assert as_admin.post(url("schedule_snapshots"), SCHEDULE | {"every": "7"}).status_code == 302
+    assert as_admin.post(url("backup_settings"), SCHEDULE | {"every": "7"}).status_code == 302
     start_due_snapshots()
     assert Snapshot.objects.get().state == "failed" and not any(directory.iterdir())
     page = as_admin.post(url("new_snapshot_directory"), follow=True)

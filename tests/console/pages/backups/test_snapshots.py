@@ -272,7 +272,7 @@ def save(cluster, olga, stream, **options) -> Job:
 def test_interrupted_snapshot_download_leaves_no_file(cluster, olga, directory) -> None:
     stream = FakeStream([b"a" * 60, ClusterError("UNAVAILABLE", "connection reset", "e")])
     job = save(cluster, olga, stream)
-    assert job.state == "stopped" and "e: connection reset" in job.detail
+    assert job.state == "stopped" and "to e failed: connection reset" in job.detail
     assert [step["state"] for step in job.steps] == ["failed", "not run", "not run"]
     assert files(directory) == []
     assert Snapshot.objects.get().state == "failed"
@@ -459,8 +459,15 @@ def test_retention_deletes_no_snapshots_while_the_schedule_is_off(
 
 def test_snapshot_schedule_rejects_invalid_settings_and_saves_valid_ones(cluster, olga) -> None:
     browser = browser_of(olga)
-    url = reverse("schedule_snapshots", args=["one"])
-    form = {"is_on": "on", "every": "6", "unit": "hours", "keep_count": "4", "keep_days": "30"}
+    url = reverse("backup_settings", args=["one"])
+    form = {
+        "days": "7",
+        "is_on": "on",
+        "every": "6",
+        "unit": "hours",
+        "keep_count": "4",
+        "keep_days": "30",
+    }
     for name, text in (("every", "0"), ("unit", "years"), ("keep_count", "0"), ("keep_days", "-1")):
         response = browser.post(url, form | {name: text})
         assert response.status_code == 422, name
@@ -486,8 +493,8 @@ def test_snapshot_schedule_requires_stored_credentials(cluster, olga, monkeypatc
     session = browser.session
     remember(session, cluster, PersonalCredentials("olga", "hers"))
     session.save()
-    form = {"is_on": "on", "every": "6", "unit": "hours", "keep_count": "4"}
-    response = browser.post(reverse("schedule_snapshots", args=["one"]), form)
+    form = {"days": "7", "is_on": "on", "every": "6", "unit": "hours", "keep_count": "4"}
+    response = browser.post(reverse("backup_settings", args=["one"]), form)
     assert response.status_code == 422
     assert errors(response) == {"is_on"}
     assert not SnapshotSchedule.objects.exists()
@@ -595,7 +602,7 @@ def test_missing_snapshot_file_is_reported_and_cannot_be_downloaded(
     row = Snapshot.objects.get()
     browser = browser_of(olga)
     (directory / row.file).unlink()
-    assert "file-missing" in states(browser.get(reverse("snapshots", args=["one"])))
+    assert cell(browser.get(reverse("snapshots", args=["one"])).text, "State") == ["File missing"]
     assert browser.post(reverse("download_saved", args=["one", row.pk])).status_code == 404
 
 

@@ -9,15 +9,18 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import continuous_backup, snapshot_directory
+from console.domain.alerts import CHECKS_MIN
 from console.jobs import runner, scheduler
 from console.jobs.backups import snapshot_job
-from console.models import LOCAL, Job, Snapshot, SnapshotSchedule
+from console.models import LOCAL, Alert, ContinuousBackup, Job, Snapshot, SnapshotSchedule
+from console.monitoring.alerts import check_backups
 from kvserver.backup import open_target
 from kvserver.client.transport import Transport
 from tests.backup.helpers import write_series
 from tests.console.support.clock import clock_ahead
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, fact, numbers, select, states, text_of, texts
+from tests.console.support.snapshots import damage
 
 PAGE, LIVE, LIST = (
     reverse(name, args=["one"]) for name in ("snapshots", "snapshots_live", "snapshot_list")
@@ -50,10 +53,13 @@ def test_state_follows_the_schedule_through_a_failure(cluster, as_admin, monkeyp
     assert "schedule-overdue" in states(page) and "was due" in fact(page, "schedule-failure")
 
 
-def test_failed_and_removed_snapshots_do_not_hide_the_verified_ones(cluster, as_admin) -> None:
+def test_failed_and_removed_snapshots_do_not_hide_the_verified_ones(
+    cluster, as_admin, settings
+) -> None:
+    (settings.SNAPSHOT_DIR / "kept.db").touch()
     oldest_first = ["removed"] * 30 + ["verified"] * 52 + ["failed"] * 53
     Snapshot.objects.bulk_create(
-        Snapshot(cluster=cluster, state=state, file="one/gone.db") for state in oldest_first
+        Snapshot(cluster=cluster, state=state, file="kept.db") for state in oldest_first
     )
     page = as_admin.get(PAGE)
     assert texts(page, "#saved .chip") == ["Failed"] * 3 + ["Verified"] * 7
@@ -111,3 +117,62 @@ def test_scheduled_snapshots_do_not_push_other_jobs_out_of_maintenance(cluster, 
     assert text_of(page, f"[data-incomplete] [href='{reverse('jobs', args=['one'])}']") == (
         "11 more jobs"
     )
+
+
+def test_failed_manual_snapshot_is_not_blamed_on_the_schedule(
+    cluster, as_admin, monkeypatch
+) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, next_at=now())
+    scheduler.start_due_snapshots()
+    monkeypatch.setattr(snapshot_job, "source", lambda health: None)
+    as_admin.post(reverse("save_snapshot", args=["one"]))
+    check_backups()
+    page = as_admin.get(PAGE)
+    assert cell(page.text, "State") == ["Failed", "Verified"]
+    assert "schedule-on" in states(page) and not Alert.objects.exists()
+
+
+@pytest.mark.parametrize("action", ["download", "open"])
+def test_using_a_damaged_snapshot_explains_it_and_marks_its_row(
+    as_admin, settings, action: str
+) -> None:
+    as_admin.post(reverse("save_snapshot", args=["one"]))
+    row = Snapshot.objects.get()
+    damage(settings.SNAPSHOT_DIR / row.file)
+    url, form = {
+        "restore": (reverse("restore_keys", args=["one"]), {"source": f"snapshot:{row.name}"}),
+        "download": (reverse("download_saved", args=["one", row.pk]), {}),
+        "open": (reverse("browse_snapshot", args=["one"]), {"file": row.name}),
+    }[action]
+    refusal = text_of(as_admin.post(url, form, follow=True), "main")
+    assert "snapshot is damaged (its checksum is wrong). Choose another" in refusal
+    page = as_admin.get(PAGE)
+    assert cell(page.text, "State") == ["Damaged"] and texts(page, "#saved a") == ["Remove…"]
+    damage(settings.SNAPSHOT_DIR / row.file)
+    check_backups()
+    assert cell(as_admin.get(PAGE).text, "State") == ["Verified"]
+
+
+def test_several_timelines_are_a_notice_with_an_alert_of_their_own(cluster, as_admin) -> None:
+    ContinuousBackup.objects.create(cluster=cluster, is_on=True)
+    ContinuousBackup.objects.update(changed_at=now() - timedelta(days=1))
+    target = open_target(str(continuous_backup.directory_of(cluster) / "1"))
+    write_series(target, int(now().timestamp()) - 3600, range(7, 8), [7])
+    write_series(target, int(now().timestamp()) - 30, range(2, 3), [2], timeline=2)
+    for _ in range(CHECKS_MIN):
+        check_backups()
+    assert [alert.kind for alert in Alert.objects.firing()] == ["new-timeline"]
+    page = as_admin.get(PAGE)
+    assert "continuous-on" in states(page) and cell(page.text, "Timeline") == ["2", "–", "1"]
+    assert f"kvctl backup delete {target.url} 1" in texts(page, "#continuous.warn .banner code")
+
+
+def test_one_form_saves_both_backups_and_leaves_an_unchanged_one_alone(cluster, as_admin) -> None:
+    form = {"is_continuous": "on", "days": "30", "is_on": "on", "every": "2", "unit": "hours"}
+    url = reverse("backup_settings", args=["one"])
+    as_admin.post(url, form | {"keep_count": "3"})
+    continuous = ContinuousBackup.objects.get(is_on=True, keep_days=30)
+    assert SnapshotSchedule.objects.get(is_on=True).every_minutes == 120
+    as_admin.post(url, form | {"keep_count": "4"})
+    assert SnapshotSchedule.objects.get().keep_count == 4
+    assert ContinuousBackup.objects.get().changed_at == continuous.changed_at

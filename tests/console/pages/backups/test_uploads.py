@@ -130,7 +130,7 @@ def test_upload_is_stored_but_not_opened_while_another_backup_is_being_opened(
 def test_upload_is_deleted_manually_or_after_some_days(olga, backup, directory: Path) -> None:
     send(olga, backup)
     [name] = stored_files(directory)
-    address = reverse("remove_upload", args=["one"])
+    address = reverse("remove_backup", args=["one"])
     assert "Remove this backup" in olga.get(address, {"file": name}).text
     assert stored_files(directory) == [name]
     assert olga.post(address, {"file": name}).status_code == 302
@@ -151,13 +151,13 @@ def test_incomplete_upload_expires(db, directory: Path) -> None:
     assert scheduler.remove_expired_uploads(now() + 2 * uploads.KEPT) == 1
 
 
-def test_removing_uploads_never_deletes_saved_snapshots(olga, directory: Path) -> None:
+def test_files_that_were_copied_into_the_directory_are_never_deleted(olga, directory: Path) -> None:
     saved = directory / "one" / "one-20260101T000000Z-1.db"
     saved.parent.mkdir(parents=True)
     saved.write_bytes(b"x")
-    address = reverse("remove_upload", args=["one"])
-    for name in (saved.name, "../one/" + saved.name, "upload-20260101T000000Z-none.db", ""):
-        assert olga.post(address, {"file": name}).status_code in {400, 404}, name
+    address = reverse("remove_backup", args=["one"])
+    for name in (saved.name, "../one/" + saved.name, "upload-20260101T000000Z-none.db", "", ".."):
+        assert olga.post(address, {"file": name}).status_code == 302, name
     scheduler.remove_expired_uploads(now() + timedelta(days=400))
     assert saved.exists()
 

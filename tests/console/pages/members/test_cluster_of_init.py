@@ -68,18 +68,19 @@ def test_several_timelines_are_reported_until_one_is_left(local: Cluster) -> Non
     target = open_target(local.backup_url)
     write_series(target, 1000, range(7, 8), [7])
     write_series(target, 2000, range(2, 3), [2], timeline=2)
-    assert "a choice between timelines" in backup_state(local).error
+    notice = backup_state(local).found[0]
+    assert notice.kind == "new-timeline" and f"kvctl backup delete {target.url} 1`" in notice.text
     delete_timeline(target, 1, 3000)
-    assert backup_state(local).error == ""
+    assert not backup_state(local).found
 
 
 def test_users_without_a_copy_are_reported_until_they_are_copied(local: Cluster) -> None:
     target = open_target(local.backup_url)
     series = write_series(target, 1000, range(2, 3), [2])
     write_users_files(target, series, "2@1000 2 3@1001")
-    assert "snapshots are failing or too slow" in backup_state(local).error
+    assert "snapshots are failing or too slow" in backup_state(local).found[0].text
     write_users_files(target, series, "2@1000 2 3@1001 3")
-    assert backup_state(local).error == ""
+    assert not backup_state(local).found
 
 
 def test_other_cluster_at_a_former_address_is_a_problem(local: Cluster, settings) -> None:

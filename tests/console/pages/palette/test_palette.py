@@ -56,7 +56,7 @@ NOT_IN_PALETTE = {
     # Pages about one object, which its own page links to
     *("key", "key_raw", "key_history", "key_access", "edit_key", "delete_key", "rename_key"),
     *("duplicate_key", "restore_key", "delete_keys", "restore_previous", "free_space", "disarm"),
-    *("remove_upload", "browse_snapshot", "snapshot_key", "end_client", "start_member"),
+    *("remove_backup", "browse_snapshot", "snapshot_key", "end_client", "start_member"),
     *("promote_member", "update_member", "remove_member", "move_leader", "etcd_user"),
     *("delete_user", "user_password", "user_role", "etcd_role", "delete_role"),
     *("grant_permission", "revoke_permission", "member", "remove_recipient"),
