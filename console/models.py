@@ -575,6 +575,16 @@ class LeaderChange(models.Model):
         ]
 
 
+class LeaderTransfer(models.Model):
+    """A transfer of the leadership that the console has requested, and the cluster hasn't refused.
+    `term` is the Raft term at the request, and `member` the hexadecimal ID of the chosen leader."""
+
+    cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="leader_transfers")
+    second = models.BigIntegerField()
+    term = models.BigIntegerField()
+    member = models.CharField(max_length=16)
+
+
 class PollMemory(models.Model):
     """The facts from earlier polls of a cluster that its diagnosis needs, so that a restarted
     console finds the same problems. `monitoring/memory.py` describes and converts the fields."""

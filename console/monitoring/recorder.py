@@ -8,9 +8,9 @@ connection also has a stored etcd user."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from time import monotonic, time
 
@@ -19,14 +19,16 @@ from django.contrib.sessions.models import Session
 from django.db import IntegrityError, connections
 from django.utils import timezone
 
+from console.cluster_api import ClusterError, OutcomeUnknown
 from console.cluster_api.member_metrics import Reading, member_metrics
 from console.cluster_api.personal_credentials import monitored_clusters
-from console.models import AuditRow, Cluster, LeaderChange, Sample
+from console.models import Cluster, LeaderChange, Sample
 from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
 from console.monitoring.memory import store_memory
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
+from kvserver.admin.health.facts import Member
 from kvserver.admin.health.model import Health, MemberHealth, State
 
 SAMPLE_SECONDS = 10
@@ -125,7 +127,7 @@ def record(cluster: Cluster, health: Health, second: int, first_term: int = 0) -
         # The only voter is elected at each of its starts, and at no other time. A change before the
         # console's first poll may come from a restart of the members together with the console.
         is_restart = (health.has_member_list and health.voters == 1) or health.term == first_term
-        is_planned = is_restart or bool(last and _was_requested(last, leader, health.term, second))
+        is_planned = is_restart or bool(last and _was_requested(last, health.leader, health.term))
         LeaderChange.objects.get_or_create(
             cluster=cluster,
             term=health.term,
@@ -138,19 +140,29 @@ def record(cluster: Cluster, health: Health, second: int, first_term: int = 0) -
         )
 
 
-def _was_requested(last: LeaderChange, leader: str, term: int, second: int) -> bool:
+@contextmanager
+def planned_transfer(cluster: Cluster, term: int, target: Member) -> Iterator[None]:
+    """Wrap a request, sent in `term`, to make `target` the leader, so that the change counts as
+    planned. The row is stored first, because a sample may see the change before the response."""
+    second = int(time())
+    cluster.leader_transfers.filter(second__lt=second - TRANSFER_SECONDS_MAX).delete()
+    transfer = cluster.leader_transfers.create(second=second, term=term, member=target.hex_id)
+    try:
+        yield
+    except ClusterError as error:
+        if not isinstance(error, OutcomeUnknown):
+            transfer.delete()
+        raise
+
+
+def _was_requested(last: LeaderChange, leader: Member, term: int) -> bool:
     """Whether the console's transfers of the leadership explain the change from `last` to `leader`.
-    Each transfer begins one term, so any further term comes from an unplanned election."""
-    since = datetime.fromtimestamp(max(last.second, second - TRANSFER_SECONDS_MAX), UTC)
-    transfers = AuditRow.objects.filter(
-        cluster_id=last.cluster_id,
-        action="move leader",
-        outcome__in=(AuditRow.Outcome.DONE, AuditRow.Outcome.SENT),
-        at__range=(since, timezone.now()),
+    Each transfer ends one term, so any further term comes from an unplanned election."""
+    transfers = last.cluster.leader_transfers.filter(
+        second__gte=int(time()) - TRANSFER_SECONDS_MAX, term__range=(last.term, term - 1)
     )
-    targets = list(transfers.values_list("target", flat=True))  # such as "m1 → m2"
-    is_chosen = any(target.endswith(f" {leader}") for target in targets)
-    return is_chosen and 0 < term - last.term <= len(targets)
+    is_chosen = transfers.filter(term=term - 1, member=leader.hex_id).exists()
+    return is_chosen and transfers.values("term").distinct().count() == term - last.term
 
 
 def _is_planned_absence(row: MemberHealth) -> bool:

@@ -38,6 +38,7 @@ from console.domain.maintenance.space import Space
 from console.jobs.worker import Actor, Stopped, Worker, stage
 from console.models import AuditRow, Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
+from console.monitoring.recorder import planned_transfer
 from console.monitoring.sampler import sampler
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.finding_ids import FindingId
@@ -224,7 +225,7 @@ class FreeSpace(Worker):
                 )
             else:  # the next round waits until all members know the new leader
                 former_leaders.add(row.member.id)
-                self._transfer_leadership(step, row.member, target)
+                self._transfer_leadership(step, row.member, target, health.term)
 
     def _wait_until_healthy(self, step: SpaceStep) -> Health:
         accepted = self._result.get("despite", ())
@@ -260,10 +261,16 @@ class FreeSpace(Worker):
             "To continue despite this problem, run the job again."
         )
 
-    def _transfer_leadership(self, step: SpaceStep, leader: Member, target: Member) -> None:
+    def _transfer_leadership(
+        self, step: SpaceStep, leader: Member, target: Member, term: int
+    ) -> None:
         command = self._etcdctl.at(leader.reached_at).line("move-leader", target.id)
         description = f"{leader.label} to {target.label}"
-        with self._running(step), self._audited("move leader", description, command):
+        with (
+            self._running(step),
+            self._audited("move leader", description, command),
+            planned_transfer(self.job.cluster, term, target),
+        ):
             self._requests.move(leader, target)
         step["state"] = "waiting"
 

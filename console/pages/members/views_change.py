@@ -26,6 +26,7 @@ from console.cluster_api import (
 from console.domain.cluster.endpoints import sole_member
 from console.domain.roles import Role
 from console.models import Cluster
+from console.monitoring.recorder import planned_transfer
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
 from console.pages.members.managed import (
@@ -232,7 +233,8 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
 
     def apply() -> HttpResponse:
         assert leader is not None, "the plan's checks require a leader"
-        membership.move_leader(request.writer, leader, member)
+        with planned_transfer(request.cluster, health.term, member):
+            membership.move_leader(request.writer, leader, member)
         messages.success(request, f"{member.label} is now the leader.")
         return redirect(forms.return_url(request))
 

@@ -131,6 +131,7 @@ def test_followers_are_defragmented_before_the_leader(cluster, operator, fake) -
     assert done.filter(action="defragment member").count() == 3
     assert fake.moves == [(1, 3)]
     assert done.get(action="move leader").target == "m1 to m3"
+    assert list(cluster.leader_transfers.values_list("term", "member")) == [(2, "3")]
 
 
 def test_full_learner_is_left_out_and_named(cluster, operator, fake, monkeypatch) -> None:

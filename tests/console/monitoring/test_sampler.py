@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from time import time
@@ -11,15 +12,15 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import Reader
+from console.cluster_api import ClusterError, OutcomeUnknown, Reader
 from console.domain.alerts import PLANNED_CHECKS_MIN
 from console.domain.charts.series import TimeSpan
 from console.domain.maintenance.plan import Sizes
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.maintenance.free_space import HEALTH_CHECKS_MAX, Requests, space_steps
-from console.models import Account, AuditRow, Cluster, Job, Sample
-from console.monitoring.recorder import record
+from console.models import Account, Cluster, Job, Sample
+from console.monitoring.recorder import planned_transfer, record
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_KEPT_SECONDS, thin
 from console.pages.charts.events import outage_events
@@ -148,24 +149,31 @@ def test_elections_during_restarts_of_the_console_are_no_leader_changes(fake) ->
 
 
 @pytest.mark.parametrize(
-    ("target", "outcome", "terms", "is_counted"),
+    ("targets", "error", "terms", "is_counted"),
     [
-        ("m1 → m2", "done", 1, False),
-        ("m1 to m2", "done", 1, False),
-        ("m1 → m2", "sent", 1, False),
-        ("m1 → m2", "failed", 1, True),
-        ("m1 → m3", "sent", 1, True),
-        ("m1 → m2", "done", 2, True),
+        ({4: 2}, None, 1, False),
+        ({4: 3, 5: 2}, None, 2, False),
+        ({4: 2}, OutcomeUnknown, 1, False),
+        ({4: 2}, ClusterError, 1, True),
+        ({4: 3}, OutcomeUnknown, 1, True),
+        ({4: 2}, None, 2, True),
+        ({5: 2}, None, 2, True),
+        ({}, None, 1, True),
     ],
-    ids=["page", "job", "unanswered", "failed", "another winner", "election afterwards"],
+    ids=[
+        *("one", "two", "unanswered", "refused", "another winner"),
+        *("election afterwards", "election before", "none"),
+    ],
 )
 def test_only_requested_transfers_are_no_leader_changes(
-    fake, target, outcome, terms, is_counted
+    fake, targets, error, terms, is_counted
 ) -> None:
+    """`targets` maps the term of each request to the chosen member. Member 2 becomes the leader."""
     fake.sample()
-    AuditRow.objects.create(
-        cluster=fake.cluster, action="move leader", target=target, outcome=outcome
-    )
+    for term, number in targets.items():
+        with suppress(ClusterError), planned_transfer(fake.cluster, term, responding(number)):
+            if error:
+                raise error("UNAVAILABLE", "no leader", "m1:2379")
     fake.members = [responding(number, leader_id=2, raft_term=4 + terms) for number in (1, 2, 3)]
     fake.sample()
     assert fake.poll().health.observation.leader_changes == is_counted

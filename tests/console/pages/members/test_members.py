@@ -15,7 +15,7 @@ from django.urls import reverse
 from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
-from console.models import LOCAL, AuditRow, Cluster
+from console.models import LOCAL, AuditRow, Cluster, LeaderTransfer
 from kvserver.admin.clients_service import list_clients
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port, free_ports
@@ -298,6 +298,7 @@ def test_leadership_is_transferred_and_a_repeated_transfer_is_rejected(as_operat
     assert response.headers["Location"] == page("overview")
     wait_until(lambda: leader_name(three) == target, SECONDS_MAX, "the new leader")
     assert audit() == [("move leader", "done")]
+    assert LeaderTransfer.objects.get().member == ids(three)[target]
     clear_sampler_cache()
     again = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
     assert (again.status_code, unmet(again)) == (422, ["is-not-leader"])
