@@ -12,6 +12,7 @@ from django.template.defaultfilters import pluralize
 from django.urls import reverse
 from django_htmx.http import HTMX_STOP_POLLING
 
+from console.cluster_api.saved_snapshots import label_of
 from console.domain.job_data import SpaceResult
 from console.domain.maintenance.plan import Sizes
 from console.jobs.maintenance.free_space import TITLES
@@ -85,11 +86,15 @@ class DisplayedStep:
         return max(0, self.before.size_bytes - self.after.size_bytes)
 
 
+def _title(job: Job, stored: str) -> str:
+    return f"Snapshot {label_of(job.cluster, stored)}" if job.kind == Job.Kind.OPEN else stored
+
+
 def displayed_steps(job: Job) -> list[DisplayedStep]:
     space: SpaceResult = job.result if job.kind == Job.Kind.SPACE else {}
     return [
         DisplayedStep(
-            title=step["member"],
+            title=_title(job, step["member"]),
             id=step["id"],
             state=step["state"],
             level=LEVELS.get(step["state"], ""),

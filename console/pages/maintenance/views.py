@@ -11,11 +11,11 @@ from django.shortcuts import redirect, render
 from console.audit_log import etcdctl_for, note
 from console.domain.maintenance.preflight import MEANINGS, REMEDIES
 from console.domain.roles import Role
-from console.jobs.backups.snapshot_job import SCHEDULE
 from console.jobs.transfer.write_job import PLAN_LANES
 from console.jobs.worker import READS_ONLY
 from console.models import Job
 from console.monitoring.past_samples import revisions_before
+from console.monitoring.scheduled_snapshots import SCHEDULE
 from console.pages.maintenance.job_context import job_context, poll_status
 from console.pages.maintenance.space_plan import SpaceForm, Usage
 from console.pages.maintenance.views_job_list import job_entry

@@ -8,14 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from django import forms
-from django.utils.timezone import localtime
 
 from console.cluster_api import continuous_backup
-from console.domain.byte_size import bytesize
+from console.cluster_api.saved_snapshots import archive, label_of
 from console.domain.roles import Role
 from console.domain.transfer.differences import Caution
 from console.domain.transfer.prefixes import aligned, with_separator
-from console.jobs.backups.snapshot_job import archive
 from console.models import Cluster, Snapshot
 from console.web.access import ConsoleRequest
 from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField, RevisionField
@@ -134,12 +132,12 @@ class RestoreForm(Form):
             choices.append(("continuous", "Continuous backup"))
         for row in cluster.snapshots.filter(state=Snapshot.State.VERIFIED):
             if archive().has(row.file):
-                taken = f"{localtime(row.taken_at):%Y-%m-%d %H:%M:%S}, {bytesize(row.size_bytes)}"
-                choices.append((f"snapshot:{row.name}", f"Snapshot of {taken}"))
+                choices.append((f"snapshot:{row.name}", f"Snapshot of {row.label}"))
         # A link may name an uploaded snapshot, which isn't among the choices yet.
         requested_source = str(self["source"].value())
         if requested_source.startswith("snapshot:") and requested_source not in dict(choices):
-            choices.append((requested_source, requested_source.removeprefix("snapshot:")))
+            label = label_of(cluster, requested_source.removeprefix("snapshot:"))
+            choices.append((requested_source, f"Snapshot {label}"))
         return choices
 
 
