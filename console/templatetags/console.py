@@ -45,7 +45,7 @@ from console.web.confirmation import typed_name
 from console.web.forms import Form, is_never_shown
 from console.web.help import guide_url
 from console.web.icons import PATHS
-from console.web.visibility import visible_jobs
+from console.web.visibility import may_open, visible_jobs
 from kvserver import guides
 from kvserver.admin.health.facts import Server
 from kvserver.admin.health.model import Health
@@ -323,6 +323,7 @@ def cluster_state(cluster: Cluster) -> Verdict:
 
 
 register.simple_tag(console_verdict)
+register.simple_tag(may_open)
 
 
 @register.filter

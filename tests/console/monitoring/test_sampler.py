@@ -96,7 +96,7 @@ def test_link_to_free_up_space_is_only_for_those_who_may_open_it(fake, role: Rol
     record(fake.cluster, fake.poll().health, int(time()) - 20)
     fake.sample()
     browser = browser_of(make_account("kim", fake.cluster, role))
-    for url in ("/c/far", reverse("over_time", args=["far"])):
+    for url in ("/c/far", reverse("over_time", args=["far"]), reverse("clusters")):
         page = browser.get(url).text
         assert "90 % of its quota" in page, url
         assert ("Free up space…" in page) == (role is Role.OPERATOR), url
