@@ -248,21 +248,6 @@ def wait_until_enabled(page: Page, verb: str) -> None:
     wait_until(is_enabled, SECONDS_MAX, f"{verb} is offered")
 
 
-def test_member_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
-    keys: MainContentKeyboard, page: Page
-) -> None:
-    keys.open("/c/local")
-    keys.link("Replace a member")
-    keys.choose("Member to replace", "m2")
-    keys.field("Name of the new member", "m5")
-    keys.field("Peer addresses", "http://127.0.0.1:1")
-    keys.button("Show steps")
-    keys.link("Remove m2")
-    expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    keys.submit()  # Cancel returns to the assistant
-    expect(page.locator('#steps [aria-current="step"]')).to_contain_text("Remove m2")
-
-
 def test_user_can_defragment_a_member_by_keyboard(keys, page: Page) -> None:
     keys.open("/c/local")
     keys.go("m", "Maintenance")

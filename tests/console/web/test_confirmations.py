@@ -25,6 +25,7 @@ from console.models import Account, AuditRow, Cluster, NotificationTarget
 from console.web.access import Who
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.html_forms import error_with_focus
@@ -100,7 +101,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "delete_user": Action(3, "?name=ada"),
     "delete_role": Action(3, "?name=readers"),
     "add_member": Action(3, "?name=m9&peer_urls=http://127.0.0.1:1"),
-    "promote_member": Action(3, "?member={member}"),
+    "promote_member": Action(3, "?member={learner}"),
     "update_member": Action(3, "?member={member}&peer_urls=http://127.0.0.1:1"),
     "move_leader": Action(3, "?member={member}"),
     # 4: checks, and a reason for the audit
@@ -160,11 +161,13 @@ def objects(member: ServerProcess) -> Iterator[dict[str, str]]:
     listed = client.read(
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
+    learner = client.add_member([f"http://127.0.0.1:{free_port()}"], is_learner=True).member
     alarm(client, rpc_pb2.AlarmRequest.ACTIVATE)
     yield {
         "revision": str(revision),
         "lease": f"{lease:x}",
         "member": f"{listed.members[0].ID:x}",
+        "learner": f"{learner.ID:x}",
     }
     alarm(client, rpc_pb2.AlarmRequest.DEACTIVATE)
     client.close()

@@ -422,12 +422,12 @@ def test_roles_limit_seeing_and_silencing_alerts(observe, prod) -> None:
 
 
 def shown_problems(browser: Browser, cluster: Cluster) -> list[bool]:
-    """Whether the overview, the member page and the cluster list link to the alerts."""
+    """Whether the overview, Maintenance and the cluster list link to the alerts."""
     alerts = reverse("cluster_alerts", args=[cluster.slug])
     link = f":is(.banner, .sentence, .health) a[href='{alerts}']"
     urls = (
         reverse("overview", args=[cluster.slug]),
-        reverse("replace_member", args=[cluster.slug]),
+        reverse("maintenance", args=[cluster.slug]),
     )
     return [bool(select(browser.get(url), link)) for url in (*urls, reverse("clusters"))]
 

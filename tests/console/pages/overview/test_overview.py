@@ -252,7 +252,6 @@ OPERATIONS_PAGES = (
     "overview_live",
     "over_time",
     "add_member",
-    "replace_member",
     "maintenance",
     "maintenance_live",
     "hashes",
