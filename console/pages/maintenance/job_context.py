@@ -38,7 +38,7 @@ OPTIONAL_COLUMNS = ("total", "detail", "before_bytes", "expected_bytes", "after_
 RESULT_LINKS: dict[str, tuple[str, str]] = {
     Job.Kind.SPACE: ("Maintenance", "maintenance"),
     Job.Kind.SIZES: ("Storage by prefix", "sizes"),
-    Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
+    Job.Kind.SNAPSHOT: ("Back to Backups", "snapshots"),
     Job.Kind.OPEN: ("Browse", "browse_snapshot"),
 }
 """The link text and URL name of the page that shows a job's result, by job kind."""

@@ -309,7 +309,7 @@ def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(
     keys.open("/c/local/maintenance/snapshots")
     keys.button("Save a snapshot now")
     expect_job(page)
-    keys.link("All snapshots")
+    keys.link("Back to Backups")
     with page.expect_download() as started:
         keys.button("Download a snapshot", stays=True)
     started.value.save_as(tmp_path / "mine.db")

@@ -194,7 +194,7 @@ def save_a_snapshot(tab: Visit) -> None:
     page.get_by_role("link", name="Backups").click()
     page.get_by_role("button", name="Save a snapshot now").click()
     expect_job(page)
-    page.get_by_role("link", name="All snapshots").click()
+    page.get_by_role("link", name="Back to Backups").click()
 
 
 def test_downloads_of_stored_and_of_fresh_snapshots_have_a_valid_digest(
