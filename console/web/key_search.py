@@ -37,7 +37,10 @@ class Search:
     def from_query(cls, query: Mapping[str, str], *, in_values: bool = False) -> Search:
         """Read a search from URL parameters. Raises InvalidInput if a parameter is malformed."""
         view_options = ViewOptions.from_query(query)
-        needle = Needle.parse(query.get("q", ""), query.get("case") != "match", in_values)
+        text = query.get("q", "")
+        if not in_values:  # a name matches if it has the words in this order
+            text = "*".join(text.split()) or text
+        needle = Needle.parse(text, query.get("case") != "match", in_values)
         progress = Progress(
             revision=view_options.revision or number_of(query.get("pin", "")),
             last_key=bytes_of(query.get("after", "")) or None,

@@ -81,10 +81,9 @@ def search(request: ConsoleRequest) -> HttpResponse:
     If the search continues, the returned HTML makes the browser request the next step."""
     cluster = request.cluster
     query = request.GET.get("q", "").strip()
-    parameters = request.GET.dict() | {"q": _pattern(query)}
     try:
         text = bytes_of(query)
-        step = Search.from_query(parameters).step(request.reader, range(KEYS_SHOWN))
+        step = Search.from_query(request.GET).step(request.reader, range(KEYS_SHOWN))
     except InvalidInput as error:
         return render(request, "palette/_search.html", {"trouble": str(error)})
     except ClusterError as error:
@@ -94,14 +93,9 @@ def search(request: ConsoleRequest) -> HttpResponse:
         # The view `keys` has already listed the keys that start with the text.
         "matches": [match for match in step.matches if not match.key.key.startswith(text)],
         "next_step_url": next_step_url(request, step),
-        "search_url": page_url(cluster, "key_search", q=_pattern(query)),
+        "search_url": page_url(cluster, "key_search", q=query),
     }
     return render(request, "palette/_search.html", context)
-
-
-def _pattern(query: str) -> str:
-    """Return the search text for the keys that contain the query's words, in this order."""
-    return "*".join(query.split())
 
 
 def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
@@ -118,7 +112,7 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
         "keys": Group("Keys", tuple(targets)),
         "names": Group("Users and roles", tuple(_users_and_roles(account, cluster, query))),
         "query": query,
-        "search_url": page_url(cluster, "key_search", q=_pattern(query)),
+        "search_url": page_url(cluster, "key_search", q=query),
         "next_step_url": page_url(cluster, "palette_search", q=query),
     }
 

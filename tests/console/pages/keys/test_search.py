@@ -243,3 +243,18 @@ def test_search_step_ends_after_few_large_matches() -> None:
         step = scan(fake_reader(pairs), EVERYTHING, needle, Progress(), ALL)
     assert 0 < len(step.matches) < len(pairs)
     assert search_all(pairs, needle) == list(pairs)
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("payments ", ["prod payments", "prod/payments"]),
+        ("prod  payments", ["prod payments", "prod/payments"]),
+        ("prod\\x20payments", ["prod payments"]),
+        ("payments prod", []),
+    ],
+)
+def test_search_for_names_finds_words_in_their_order(as_viewer, store, prefix, text, found) -> None:
+    store.put_all({prefix + name: b"v" for name in (b"prod/payments", b"prod payments", b"prod")})
+    page = as_viewer.get(reverse("key_search", args=["one"]), {"prefix": show(prefix), "q": text})
+    assert texts(page, ".keys .name") == [show(prefix) + name for name in found]
