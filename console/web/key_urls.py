@@ -129,5 +129,5 @@ def lease_id(text: str) -> int:
     """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises InvalidInput if
     the text isn't such a number, or doesn't fit into an int64."""
     if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
-        raise InvalidInput("a lease ID must be hexadecimal, as shown by etcdctl lease list")
+        raise InvalidInput(f"a lease ID must be hexadecimal without 0x, and at most {INT64_MAX:x}")
     return int(text, 16)

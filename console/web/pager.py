@@ -19,7 +19,7 @@ from django.http import HttpRequest
 
 from console.web.key_urls import query_url
 
-T = TypeVar("T", str, int)
+T = TypeVar("T", str, bytes, int)
 
 
 @dataclass(frozen=True, slots=True)

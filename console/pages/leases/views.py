@@ -18,6 +18,7 @@ from django.template.defaultfilters import pluralize
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied
 from console.cluster_api.leases import LeaseFinder
+from console.domain.byte_text import show
 from console.domain.records import Key, LeaseTime
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
@@ -25,10 +26,10 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, WriteRequest, allow, write_limits
 from console.web.errors import attempt, cluster_error, form_again
 from console.web.forms import DurationField, Form, KeyField, LeaseField
-from console.web.key_urls import lease_id
+from console.web.key_urls import bytes_of, lease_id
 from console.web.layout import is_dialog, page_context
 from console.web.pager import paginate
-from kvserver.admin.locks import Participant, TooManyLeases
+from kvserver.admin.locks import Participant, TooManyLeases, lock_name
 from kvserver.client.key_ranges import one_key
 
 PAGE_LEASES = 100
@@ -77,7 +78,8 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
     numeric_id = lease_id(lease)
     page = _page_context(numeric_id)
     with attempt(f"Reading the lease {numeric_id:x}", **page):
-        context, lease_time = _read_lease(request, numeric_id)
+        lease_time = request.reader.lease_time(numeric_id, has_keys=True)
+    context = _lease_context(request, lease_time)
     command = etcdctl_for(request.cluster).line("lease timetolive", numeric_id, keys=True)
     if key := next((key for key in lease_time.keys if key not in request.writable), None):
         context |= write_limits(request, one_key(key))
@@ -94,16 +96,9 @@ def _page_context(numeric_id: int) -> dict[str, Any]:
     }
 
 
-def _read_lease(request: ConsoleRequest, numeric_id: int) -> tuple[dict[str, Any], LeaseTime]:
-    """Read the lease with the ID `numeric_id` and its keys. Return (template context, lease)."""
-    lease_time = request.reader.lease_time(numeric_id, has_keys=True)
-    context = {
-        "lease": lease_time,
-        "keys": lease_time.keys[:KEYS_SHOWN],
-        "keys_left_out": max(0, len(lease_time.keys) - KEYS_SHOWN),
-        "digest": _keys_digest(lease_time),
-    }
-    return context, lease_time
+def _lease_context(request: ConsoleRequest, lease: LeaseTime) -> dict[str, Any]:
+    pager = paginate(request, lease.keys, KEYS_SHOWN, parse=bytes_of, write=show)
+    return {"lease": lease, "pager": pager}
 
 
 def _keys_digest(lease: LeaseTime) -> str:
@@ -168,7 +163,8 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     numeric_id = lease_id(lease)
     page = _page_context(numeric_id)
     with attempt(f"Revoking the lease {numeric_id:x}", **page):
-        context, lease_time = _read_lease(request, numeric_id)
+        lease_time = request.reader.lease_time(numeric_id, has_keys=True)
+        context = _lease_context(request, lease_time) | {"digest": _keys_digest(lease_time)}
         if lease_time.is_gone:
             return render(request, "leases/lease.html", page | context, status=404)
         form = RevokeForm.posted(request)
@@ -177,6 +173,7 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     context |= {
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
+        "locks": [name for key in lease_time.keys if (name := lock_name(key, numeric_id))],
     }
     template = "leases/_revoke.html" if is_dialog(request) else "leases/revoke.html"
     status = 409 if request.method == "POST" else 200

@@ -7,8 +7,8 @@ from collections import Counter
 from bs4 import Tag
 
 from console.domain.byte_text import parse
-from tests.console.model.visitor import Visitor, assert_each_once, linked_keys, numbers_in
-from tests.console.support.pages import select, text_of
+from tests.console.model.visitor import Visitor, assert_each_once, numbers_in
+from tests.console.support.pages import select, text_of, texts
 
 
 def _replace_leases(visitor: Visitor) -> None:
@@ -60,13 +60,13 @@ def check_locks(visitor: Visitor) -> None:
     if page is None:
         return
     keys = visitor.model.keys(prefix)
-    queues: dict[bytes, list[bytes]] = {}
+    queues: dict[bytes, list[str]] = {}
     for key in sorted(keys, key=lambda key: keys[key].create_revision):
         name, _, suffix = key.rpartition(b"/")
         if name and suffix == b"%x" % keys[key].lease:
-            queues.setdefault(name, []).append(key)
+            queues.setdefault(name, []).append(suffix.decode())
     shown = [
-        (parse(text_of(row, "th")), linked_keys([row], "td a[href*='/key?']"))
+        (parse(text_of(row, "th")), texts(row, "td a[href*='/lease/']"))
         for row in select(page, "main tbody tr")
     ]
     assert shown == sorted(queues.items())

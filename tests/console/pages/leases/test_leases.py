@@ -13,7 +13,18 @@ from console.models import AuditRow
 from console.pages.leases import views
 from console.web.key_urls import InvalidInput
 from kvserver.proto import rpc_pb2
-from tests.console.support.pages import counts, errors, numbers, rows, states, texts, toast, words
+from tests.console.support.pages import (
+    counts,
+    errors,
+    links,
+    numbers,
+    rows,
+    select,
+    states,
+    texts,
+    toast,
+    words,
+)
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 
@@ -191,3 +202,45 @@ def test_lease_is_not_revoked_if_its_keys_changed_since_the_preview(
 def test_revoking_a_nonexistent_lease_shows_an_explanation(as_editor) -> None:
     response = as_editor.post(url("revoke_lease", 0x5555), {"keys": "x"})
     assert response.status_code == 404
+
+
+def test_lease_page_lists_all_keys_in_pages(as_editor, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(views, "KEYS_SHOWN", 2)
+    lease = store.grant_lease(3600)
+    for name in b"a", b"b\xff", b"c":
+        store.put(prefix + name, b"v", lease)
+    [more] = select(as_editor.get(url("revoke_lease", lease)), "[data-incomplete] a")
+    first = as_editor.get(more["href"])
+    address = select(first, ".pager a[href*=after]")[0]["href"]
+    second = as_editor.get(address)
+    names = texts(first, "tbody th") + texts(second, "tbody th")
+    assert names == [prefix.decode() + name for name in ("a", "b\\xff", "c")]
+    assert select(second, "#lease")[0]["hx-get"] == address
+
+
+def test_lock_leads_to_its_lease_and_revoking_names_the_lock(as_editor, store, prefix) -> None:
+    holder, waiter, other = (store.grant_lease(3600) for _ in range(3))
+    for lease in holder, waiter:
+        store.put(prefix + b"job/%x" % lease, b"", lease)
+    store.put(prefix + b"plain", b"", other)
+    page = as_editor.get(reverse("locks", args=["one"]), {"prefix": prefix.decode()})
+    assert links(select(page, "tbody")[0]) == [url("lease", holder), url("lease", waiter)]
+    [warning] = texts(as_editor.get(url("revoke_lease", holder)), "[data-state=releases-lock]")
+    assert f"{prefix.decode()}job" in warning
+    assert "releases-lock" not in states(as_editor.get(url("revoke_lease", other)))
+
+
+@pytest.mark.parametrize(("count", "state"), [(2, "no-match"), (3, "too-many-keys")])
+def test_filter_denies_leases_only_after_a_whole_search(
+    as_viewer, store, prefix, monkeypatch, count: int, state: str
+) -> None:
+    monkeypatch.setattr("console.cluster_api.leases.LEASED_KEYS_MAX", 2)
+    store.put_all({prefix + b"%d" % number: b"v" for number in range(count)})
+    page = as_viewer.get(reverse("leases", args=["one"]), {"prefix": prefix.decode()})
+    assert states(page) == [state]
+
+
+@pytest.mark.parametrize(("text", "cause"), [("0x1f", "without 0x"), ("f" * 16, "at most 7f")])
+def test_refused_lease_id_gets_the_cause(as_editor, text: str, cause: str) -> None:
+    page = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "60", "id": text})
+    assert cause in texts(page, "#id_error")[0]
