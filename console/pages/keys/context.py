@@ -20,8 +20,8 @@ from console.web.layout import page_context
 
 
 def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
-    """Data for the bar with the display options."""
-    return {"view_options": view_options}
+    """Data for the bar with the display options. `past` is the shown revision; 0 is the latest."""
+    return {"view_options": view_options, "past": view_options.revision}
 
 
 def usual_options(request: ConsoleRequest) -> ViewOptions:

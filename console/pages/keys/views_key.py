@@ -34,6 +34,7 @@ from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import key_of, key_url, list_url
 from console.web.long_work import without_limit
+from console.web.redirects import referring_path
 from console.web.view_options_form import with_view_options
 from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
 from kvserver.client.key_ranges import one_key
@@ -155,6 +156,5 @@ def favourite(request: ConsoleRequest) -> HttpResponse:
             key=show(name),
             is_prefix=is_prefix,
         )
-    return redirect(
-        list_url(request.cluster, name) if is_prefix else key_url(request.cluster, name)
-    )
+    own_url = list_url(request.cluster, name) if is_prefix else key_url(request.cluster, name)
+    return redirect(referring_path(request) or own_url)

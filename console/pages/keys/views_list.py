@@ -122,12 +122,13 @@ def _prefix_context(
 def _tree_context(
     request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, start: bytes | None, pin: int
 ) -> dict[str, Any]:
-    """Return the template context of the tree, which lists the children of `prefix` from the key
+    """Return the template context of the tree, which lists the folder of `prefix` from the key
     `start` on. The tree is read at the revision `pin`, unless `view_options` has a revision."""
     if view_options.is_flat or request.headers.get("X-Without-Tree"):
         return {}
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    return {"tree": read_tree(reader, view_options, prefix, start=start, pin=pin)}
+    folder = base_of(prefix, view_options.separator)
+    return {"tree": read_tree(reader, view_options, folder, start=start, pin=pin)}
 
 
 def _recently_changed(reader: Reader, page: Page, listing: Listing) -> Listing:
@@ -135,7 +136,7 @@ def _recently_changed(reader: Reader, page: Page, listing: Listing) -> Listing:
     newest = reader.changed_last(page.range, PAGE_KEYS)
     with_values = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
     keys = tuple(key for key in with_values if key)
-    return replace(listing, keys=keys, earlier=0, has_more=False)
+    return replace(listing, keys=keys, earlier=0, has_more=False, has_values=True)
 
 
 def _error_status(request: ConsoleRequest, status: int) -> int:

@@ -73,12 +73,15 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
     query = request.GET
     in_values = query.get("in") == "values"
     form = SearchForm(request)
+    without_revision = {name: one for name, one in _search_params(request).items() if name != "rev"}
+    newest_url = query_url(request.path, **without_revision)
     page: dict[str, Any] = {
         **page_context("keys", "Search keys", "Search"),
         "is_search": True,
         "search_form": form,
         "needle_text": query.get("q", ""),
         "in_values": in_values,
+        "newest_url": newest_url,
     }
     if not form.is_valid():
         context = page | view_options_context(ViewOptions.from_query(query))
@@ -100,14 +103,11 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
     if in_values:
         _audit_value_search(request, page["range"], wanted.needle)
     operation = f"Searching the keys {show(prefix)} ({wanted.progress.scanned} scanned so far)"
-    without_revision = {name: one for name, one in _search_params(request).items() if name != "rev"}
-    newest_url = query_url(request.path, **without_revision)
     with attempt(operation, newest_url=newest_url, section=page["section"], crumbs=page["crumbs"]):
         step = wanted.step(request.reader, range(skip, skip + PAGE_KEYS))
         page["typed_prefix"] = _typed_prefix(request, wanted)
     page |= _pagination_context(request, step, skip) | {
         "step": step,
-        "newest_url": newest_url if "pin" in query else "",
         "has_writable_key": any(match.key.key in request.writable for match in step.matches),
         "next_step_url": next_step_url(request, step),
         "changes": changes_of(request.cluster, [match.key for match in step.matches]),

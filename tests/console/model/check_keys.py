@@ -156,7 +156,7 @@ def check_author_and_lease_in_every_view(visitor: Visitor) -> None:
     key = _write_lock_key_in_the_console(visitor, "eve")
     if key is None:
         return
-    listing = visitor.open("keys", prefix=key)
+    listing = visitor.open("keys", prefix=key, start=key)  # the tree begins at `start`
     views = {
         "list": rows([listing], "table.keys tbody tr"),
         "search": rows([visitor.open("keys/search", prefix=key, q="/")], "#scan-rows tr"),

@@ -213,9 +213,8 @@ def test_tree_shows_unusual_keys_and_writes_no_placeholder_keys_for_folders(
     text = get_keys_page(as_viewer, prefix=stem)
     assert rows_on(text)[2:] == ["/", "<script>/", "a\\xff/", "x:y", "\\xff"]
     assert rows_on(get_keys_page(as_viewer, prefix=stem + "a\\xff/"))[3:] == ["\\x00", "b"]
-    by_ff = [b"/", b"//", b"<script>/x", b"a\xff", b"x:y", b"\xff"]
-    found = rows_on(get_keys_page(as_viewer, prefix=stem, sep="\\xff"))
-    assert found == [show(prefix + name) for name in by_ff]
+    by_ff = rows_on(get_keys_page(as_viewer, prefix=stem + "a\\xff", sep="\\xff"))
+    assert by_ff == [stem + "a\\xff", "/\\x00", "/b"]
     assert store.raft_index() == before
 
 
