@@ -405,6 +405,10 @@
     else target.click();
   });
 
+  // Typing continues a field's text, such as a prefix. Browsers put the cursor before it.
+  for (const input of all("input[autofocus]"))
+    if (input.selectionStart === 0) input.setSelectionRange(input.value.length, input.value.length);
+
   // Show a form's first error. Otherwise start at the top, even if a button below has the focus.
   addEventListener("load", () =>
     requestAnimationFrame(() => {

@@ -12,6 +12,8 @@
   const account = home + document.currentScript.dataset.account;
   const { signInUrl } = document.currentScript.dataset;
   let isLeaving = false;
+  // After Sign out, a second attempt to leave means that the user cancelled the first one.
+  let unloadsSinceSignOut = Infinity;
   // Each tab has its own sessionStorage. All tabs share this count, so they all notice a sign-out.
   const signOuts = () => Number(localStorage.getItem(SIGN_OUTS));
 
@@ -37,13 +39,17 @@
   claim();
   addEventListener("storage", ({ key }) => (key === SESSION_ENDED ? leave() : claim()));
   addEventListener("beforeunload", (event) => {
+    unloadsSinceSignOut += 1;
     if (isLeaving) event.stopImmediatePropagation();
+  });
+  // Wait for the response. Until the session has ended, the sign-in page redirects to the console.
+  addEventListener("pagehide", () => {
+    if (unloadsSinceSignOut <= 1) localStorage.setItem(SESSION_ENDED, signOuts());
   });
   document.addEventListener("submit", (event) => {
     if (!event.target.matches("[data-sign-out]")) return;
     localStorage.setItem(SIGN_OUTS, signOuts() + 1);
     claim();
-    // Wait for the response. Until the session has ended, the sign-in page redirects to the console.
-    addEventListener("pagehide", () => localStorage.setItem(SESSION_ENDED, signOuts()));
+    unloadsSinceSignOut = 0;
   });
 })();

@@ -20,6 +20,7 @@ from django.utils import timezone
 from django.utils.deprecation import MiddlewareMixin
 
 from console.web.errors import plain
+from console.web.redirects import reload_path
 
 # Everything that isn't listed is forbidden. Pages have no inline scripts or styles.
 CONTENT_SECURITY_POLICY = "; ".join(
@@ -113,8 +114,8 @@ class AccessMiddleware(MiddlewareMixin):
         # decoding can need 80 times the form's size in memory.
         is_anonymous_form = request.method == "POST" and not request.user.is_authenticated
         if is_anonymous_form and len(request.body) > ANONYMOUS_FORM_BYTES_MAX:
-            text = "Nothing was changed. Sign in, and send the form again."
-            return plain(request, "You aren't signed in", text, 401)
+            text = "Nothing was changed. Click Back to sign in, and send the form again."
+            return plain(request, "You aren't signed in", text, 401, back=reload_path(request))
         return None
 
     def process_view(

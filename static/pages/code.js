@@ -127,7 +127,8 @@
     return true;
   }
 
-  const language = LANGUAGES[format()] ?? (/^\s*[[{]/.test(field.value) ? json : null);
+  const looksLikeJson = () => /^\s*[[{]/.test(field.value);
+  const language = LANGUAGES[format()] ?? (looksLikeJson() ? json : null);
   const host = document.createElement("div");
   host.className = "code";
   // Fit the height to the value, within the stylesheet's limits. The user can resize it.
@@ -135,6 +136,10 @@
   // The Content-Security-Policy allows the editor's styles only in a shadow tree.
   const root = host.attachShadow({ mode: "open" });
   field.after(host);
+  // A key that the editor has handled, such as Escape in Find, isn't also a shortcut of the page.
+  host.addEventListener("keydown", (event) => {
+    if (event.defaultPrevented) event.stopPropagation();
+  });
   const view = new EditorView({
     parent: root,
     root,
@@ -160,9 +165,9 @@
         EditorView.contentAttributes.of({ "aria-label": "Value", spellcheck: "false" }),
         keymap.of([
           { key: "Mod-Enter", run: submit },
-          // After Escape, CodeMirror lets the next Tab move the focus.
+          // Escape closes Find, or else lets the next Tab move the focus.
           { key: "Tab", run: indentOrInsert, shift: commandOf("Mod-[") },
-          ...defaultKeymap,
+          ...defaultKeymap.filter((binding) => binding.key !== "Escape"),
           ...historyKeymap,
           ...searchKeymap,
           ...foldKeymap,
@@ -186,10 +191,10 @@
   tools.hidden = false;
   const indent = tools.querySelector("[data-indent]");
   const showIndent = () => {
-    indent.hidden = (format() || (language === json ? "json" : "")) !== "json";
+    indent.hidden = format() ? format() !== "json" : !looksLikeJson();
   };
   showIndent();
-  key?.addEventListener("input", showIndent);
+  field.form.addEventListener("input", showIndent);
   const failure = tools.querySelector("[data-not-indented]");
   field.addEventListener("input", () => failure.replaceChildren());
   indent.addEventListener("click", () => {

@@ -1,12 +1,11 @@
-// Keeps the input of the key editor as a draft in sessionStorage, so that it survives leaving the
-// page and an expired session. A draft ends when it is saved or discarded, on whichever page of the
-// edit that happens, or when its account signs out (tab_storage.js). Also checks the size of a chosen
-// file. The forms work without this script too.
+// Protects the input of the key editor and its review. Leaving with unsaved input needs the
+// browser's confirmation. Submitted text is also kept as a draft in sessionStorage, so that it
+// survives an expired session. A draft ends when it is saved or discarded, or when its account signs
+// out (tab_storage.js). Also checks the size of a chosen file. The forms work without this script too.
 "use strict";
 
 (() => {
   const SENT = "keydeck-draft-sent";
-  const FIELDS = ["key", "source", "value", "choice", "lasts", "lease", "line_endings"];
 
   // A write that succeeds leads to the key's page with a message.
   const sent = sessionStorage.getItem(SENT);
@@ -14,56 +13,64 @@
   if (sent && document.querySelector("#pane") && document.querySelector(".toast.success"))
     sessionStorage.removeItem(sent);
 
-  const area = document.querySelector("[data-draft]");
-  if (!area) return;
-  const name = `keydeck-draft:${area.dataset.draft}`;
-  let isAtRisk = false;
-  function store(key, text) {
+  const form = document.querySelector("[data-draft]");
+  if (!form) return;
+  const name = `keydeck-draft:${form.action}`;
+  const { file, key, lasts, lease, value } = form.elements;
+  const isTyped = (field) => field && field.value !== field.defaultValue;
+  const hasText = () => form.dataset.draft === "unsaved" || [key, value].some(isTyped);
+  const isUnsaved = () => hasText() || [file, lasts, lease].some(isTyped);
+  let mayLeave = false;
+
+  /** Store the text of a submitted form. Return false if the storage quota is exceeded. */
+  function keepDraft({ elements }) {
+    // `base` is the revision that the text started from, so saving can't overwrite a newer value.
+    const draft = { key: key?.value, value: elements.value?.value, base: elements.base.value };
     try {
-      sessionStorage.setItem(key, text);
+      sessionStorage.setItem(name, JSON.stringify(draft));
+      sessionStorage.setItem(SENT, name);
       return true;
     } catch {
-      return false; // the storage quota is exceeded
+      return false;
     }
   }
-  area.addEventListener("click", (event) => {
-    if (!event.target.closest("[data-discard]")) return;
+  document.addEventListener("submit", ({ target }) => {
+    if (!target.matches("[data-draft]")) return;
     sessionStorage.removeItem(name);
-    isAtRisk = false;
+    mayLeave = !hasText() || keepDraft(target);
   });
-  area.addEventListener("submit", () => {
-    store(SENT, name);
-    isAtRisk = false;
+  document.addEventListener("click", ({ target }) => {
+    if (!target.closest("[data-discard]")) return;
+    sessionStorage.removeItem(name);
+    mayLeave = true;
+  });
+  form.addEventListener("input", () => {
+    mayLeave = false;
   });
   addEventListener("beforeunload", (event) => {
-    if (isAtRisk) event.preventDefault();
+    if (!mayLeave && isUnsaved()) event.preventDefault();
+  });
+  // If a request of the palette or the sidebar fails, its error page must not replace the form.
+  document.addEventListener("htmx:beforeSwap", ({ detail }) => {
+    if (detail.target.id === "main" && isUnsaved()) detail.shouldSwap = false;
   });
 
-  if (!area.matches(".editor")) return;
-  const { elements } = area;
-  const fields = FIELDS.filter((field) => elements[field]);
   const draft = JSON.parse(sessionStorage.getItem(name));
-  const differs = (field) => field in draft && draft[field] !== elements[field].value;
-  if (draft && "fresh" in area.dataset && fields.some(differs)) {
-    // `base` is the revision that the edit started from, so saving can't overwrite a newer value.
-    for (const field of [...fields.filter(differs), "base"]) elements[field].value = draft[field];
-    area.querySelector("[data-restored]").hidden = false;
+  if (draft && form.matches(".editor[data-draft='']")) {
+    if (value) value.value = draft.value;
+    if (key) key.value = draft.key;
+    if (hasText()) {
+      form.elements.base.value = draft.base;
+      form.querySelector("[data-base]")?.replaceChildren(draft.base);
+      form.querySelector("[data-restored]").hidden = false;
+    }
   }
-  area.addEventListener("input", () => {
-    const values = [...fields, "base"].map((field) => [field, elements[field].value]);
-    isAtRisk = !store(name, JSON.stringify(Object.fromEntries(values)));
-  });
 
   const OTHER_FIELDS_BYTES = 64 * 1024;
-  const { file, source, value } = elements;
-  function checkFile() {
-    file.disabled = source.value !== "file";
-    const bytes = new Blob([...file.files, value.value]).size + OTHER_FIELDS_BYTES;
+  file?.addEventListener("change", () => {
+    const bytes = new Blob(file.files).size + OTHER_FIELDS_BYTES;
     const isTooLarge = bytes > Number(file.dataset.requestBytesMax);
     file.setCustomValidity(isTooLarge ? file.dataset.tooLarge : "");
     if (isTooLarge) file.reportValidity();
-  }
-  file.required = true;
-  checkFile();
-  area.addEventListener("change", checkFile);
+  });
 })();

@@ -97,12 +97,11 @@ class Draft:
 class DraftForm(LeaseChoiceForm):
     """Creates or edits a key. To edit, pass the existing `key`; its name can't be changed.
 
-    `source` says whether the value is the text in `value` or the content of `file`. Browsers empty
-    a file input when they show a form again. `source` is kept, so the form then asks for the file
-    instead of saving the text."""
+    `source` is "file" if the value is the content of `file` instead of the text in `value`. The
+    link that opens the editor decides that."""
 
     key = KeyField(help_text=KEY_HELP, error_messages={"required": "Enter a key."})
-    source = forms.ChoiceField(choices=[("text", "Text"), ("file", "File")], required=False)
+    source = forms.CharField(required=False, widget=forms.HiddenInput)
     value = forms.Field(
         required=False,
         widget=forms.Textarea(
@@ -115,8 +114,6 @@ class DraftForm(LeaseChoiceForm):
     It is "mixed" if the value has both kinds and the user hasn't chosen yet."""
     held_lease = LeaseField(required=False, widget=forms.HiddenInput)
     """The key's lease when the edit began."""
-    draft_name = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
-    """The name under which the browser keeps the unsaved input (static/pages/editor.js)."""
     format = forms.CharField(required=False, widget=forms.HiddenInput)
     """The format in which the editor shows and checks the value."""
     step = forms.CharField(required=False)
@@ -138,6 +135,8 @@ class DraftForm(LeaseChoiceForm):
             "data-request-bytes-max": request_bytes_max,
             "data-too-large": f"This file is too large. {CLUSTER_LIMIT} The console accepts less "
             f"than {bytesize(request_bytes_max)}.",
+            # Browsers empty the input when a form returns. Saving must not omit the file then.
+            "required": not key or "file" in self.files,
         }
 
     @property
@@ -146,10 +145,11 @@ class DraftForm(LeaseChoiceForm):
 
     def clean(self) -> None:
         super().clean()
-        if self.is_file:
-            if not self.cleaned_data.get("file"):
-                self.add_error("file", "Choose a file.")
-        elif self.cleaned_data.get("line_endings", "") not in ("", *LINE_ENDINGS):
+        data = self.cleaned_data
+        changes_expiry = data.get("base") and data["choice"] != "keep"
+        if self.is_file and not data.get("file") and (data["anyway"] or not changes_expiry):
+            self.add_error("file", "Choose a file.")
+        if data.get("line_endings", "") not in ("", *LINE_ENDINGS):
             self.add_error("line_endings", "Choose CRLF or LF. All lines are saved with it.")
 
     def add_refusal(self, error: ClusterError) -> bool:
@@ -182,9 +182,14 @@ class DraftForm(LeaseChoiceForm):
     def _change_input(self, **values: object) -> None:
         self.data = {name: self[name].value() for name in self.fields} | values
 
+    @property
+    def keeps_value(self) -> bool:
+        """Whether only the expiry changes, because no file was chosen."""
+        return self.is_file and not self.cleaned_data["file"]
+
     def draft(self) -> Draft:
         data = self.cleaned_data
-        if self.is_file:
+        if self.is_file and not self.keeps_value:
             value = b"".join(data["file"].chunks())
         else:
             line_end = "\r\n" if data["line_endings"] == "crlf" else "\n"

@@ -41,6 +41,13 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
     try:
         original, _ = request.reader.key(name)
         if original is None:
+            if is_rename and form.is_valid() and request.reader.key(form.cleaned_data["new"])[0]:
+                # The user may be repeating a rename whose outcome was unknown.
+                text = (
+                    f"Nothing was written. {show(name)} is gone, and the new name exists already."
+                )
+                messages.info(request, text)
+                return redirect(key_url(request.cluster, form.cleaned_data["new"]))
             return render(request, "keys/absent.html", page, status=404)
         page |= {
             "found": original,
@@ -94,7 +101,7 @@ def _apply(
         text = f"Renamed {show(original.key)} to {show(new)} at revision {result.revision}."
         messages.success(request, text)
     else:
-        toast(request, "Created", new, mod=result.revision, to=0)
+        toast(request, "Created", new, mod=result.revision, to=0, granted=granted)
     return redirect(key_url(request.cluster, new))
 
 

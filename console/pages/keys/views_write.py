@@ -1,15 +1,16 @@
 """Views that create, edit and delete one key, and undo such a change.
 
 Each write is a transaction that checks whether the key still has the mod_revision that the user saw
-(`base`, or 0 for a new key). If another client has changed the key meanwhile, nothing is written. A
-conflict page then shows that client's version ("theirs") and the user's ("yours").
+(`base`, or 0 for a new key). If another client has changed the key meanwhile, nothing is written.
+The review then also shows that client's change ("theirs").
 
-A browser can't carry a file from one page to the next. So a file is written without a review, and
-a conflict returns the form."""
+With the URL parameter `source=file`, the form asks for a file instead of text. A browser can't
+carry a file from one page to the next. So a file is written without a review, and a conflict
+returns the form."""
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from django.contrib import messages
@@ -23,15 +24,22 @@ from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
 from console.domain.records import Key, Written
 from console.domain.roles import Role
-from console.domain.values.decoders import editable_text, line_endings_of, visible, why_not_editable
+from console.domain.values.decoders import editable_text, line_endings_of, why_not_editable
 from console.domain.values.diff import Diff, compare, merge
 from console.domain.values.page_budget import within_budget
 from console.pages.keys.context import key_context, lease_of, usual_options
 from console.pages.keys.key_forms import CLUSTER_LIMIT, CheckForm, Draft, DraftForm, SeenForm
-from console.pages.keys.writes import new_lease, put_key, remove_key, toast, value_problem
+from console.pages.keys.writes import (
+    new_lease,
+    put_key,
+    remove_key,
+    revoke_unused,
+    toast,
+    value_problem,
+)
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
-from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
+from console.web.key_urls import bytes_of, key_of, key_url, lease_id, list_url, number_of
 from console.web.layout import is_dialog, page_context
 from console.web.long_work import without_limit
 from kvserver.admin.values.secret_masks import has_secrets
@@ -45,15 +53,14 @@ FORM_TEMPLATE = "keys/form.html"
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def new_key(request: WriteRequest) -> HttpResponse:
     start = request.GET.get("key", "")
-    initial = {"key": start, "draft_name": f"new:{start}", "source": request.GET.get("source")}
-    form = DraftForm.posted(request, initial=initial)
-    page = page_context("keys", "New key") | {"form": form}
+    form = DraftForm.posted(request, initial={"key": start, "source": request.GET.get("source")})
+    page = page_context("keys", "New key") | {"form": form, "start": bytes_of(start)}
     is_valid = form.is_valid()
     name = form.cleaned_data.get("key", b"") if form.is_bound else bytes_of(start)
     page["folder"] = base_of(name, usual_options(request).separator)
     if not is_valid:
         return render(request, FORM_TEMPLATE, page, status=form.status)
-    return _put_unreviewed(request, form.draft(), page)
+    return _put_unreviewed(request, None, page)
 
 
 @allow(Role.EDITOR, "POST")
@@ -75,11 +82,15 @@ def edit_key(request: WriteRequest) -> HttpResponse:
     form = page["form"] = DraftForm.posted(request, key=name)
     if not form.is_valid() or form.cleaned_data["step"] == "edit":
         return render(request, FORM_TEMPLATE, page, status=form.status)
-    if form.is_file:
-        return _put_unreviewed(request, form.draft(), page)
-    if form.cleaned_data["step"] == "put":
+    if form.cleaned_data["step"] == "put" and not form.is_file:
         return _put(request, form.draft(), page)
-    return _review(request, form.draft(), page)
+    try:
+        current, _ = request.reader.key(name)
+    except ClusterError as error:
+        return form_again(request, FORM_TEMPLATE, error, page)
+    if form.is_file:
+        return _put_unreviewed(request, current, page)
+    return _review(request, current, page)
 
 
 def _open_editor(request: ConsoleRequest, name: bytes, page: dict[str, Any]) -> HttpResponse:
@@ -93,15 +104,13 @@ def _open_editor(request: ConsoleRequest, name: bytes, page: dict[str, Any]) -> 
     initial = {
         "base": current.mod_revision,
         "held_lease": current.lease_hex if current.lease else "",
-        "draft_name": f"edit:{show(name)}",
-        "source": "file",
+        "source": "file" if text is None else request.GET.get("source"),
     }
     if text is None:
         page["why_not_editable"] = why_not_editable(value)
-    else:
+    elif initial["source"] != "file":
         _reveal_for_editing(request, current)
         initial |= {
-            "source": request.GET.get("source", "text"),
             "value": text,
             "line_endings": line_endings_of(text),
             "format": within_budget(format_of, name, value) or apparent_format(text),
@@ -120,26 +129,51 @@ def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
             reveal(request, show(version.key), "open secret in editor")
 
 
-def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
-    """Show the diff of an edit without writing it."""
-    try:
-        current, newest = request.reader.key(draft.key)
-    except ClusterError as error:
-        return form_again(request, FORM_TEMPLATE, error, page)
-    current_revision = current.mod_revision if current else 0
-    if current_revision != draft.base:
-        return _render_conflict(request, draft, current, newest, page)
+def _review(request: ConsoleRequest, current: Key | None, page: dict[str, Any]) -> HttpResponse:
+    """Show what saving the edit would change in the `current` key, without writing it."""
+    form: DraftForm = page["form"]
+    draft = form.draft()
+    is_conflict = draft.base != (current.mod_revision if current else 0)
+    if is_conflict:
+        draft = form.rebased(current)
+        page = page | _their_change(request, draft, current)
     _reveal_for_editing(request, current)
+    current_text = _text_of(current)
     context = {
         **page,
         "draft": draft,
         "found": current,
+        "is_conflict": is_conflict,
         "is_unchanged": current is not None and current.value == draft.value,
-        "diff": _diff(_text_of(current), draft),
+        "diff": None if current_text is None else _diff(current_text, draft),
         "problem": without_limit(value_problem, draft.key, current, draft.value),
         "size_limit": CLUSTER_LIMIT if _is_oversized(draft) else "",
     }
-    return render(request, "keys/review.html", context)
+    return render(request, "keys/review.html", context, status=409 if is_conflict else 200)
+
+
+def _their_change(request: ConsoleRequest, draft: Draft, theirs: Key | None) -> dict[str, Any]:
+    """Return the template context with the diff of a concurrent change, and with the text that
+    has both changes if they can be merged."""
+    if theirs is None or not draft.base:
+        return {}
+    try:
+        original, _ = request.reader.version(draft.key, draft.base)
+    except ClusterError as error:  # an error page would lose the edit
+        return {"why_not_compared": error.message}
+    original_text, their_text = _text_of(original), _text_of(theirs)
+    if original is None or original_text is None or their_text is None:
+        return {}
+    _reveal_for_editing(request, original)
+    return {
+        "their_diff": without_limit(compare, original_text, their_text),
+        "merged": merge(original_text, their_text, draft.text),
+    }
+
+
+def _text_of(key: Key | None) -> str | None:
+    """Return a key's value as text: "" for a missing key, and None for a binary value."""
+    return editable_text(key.value or b"") if key else ""
 
 
 def _is_oversized(draft: Draft) -> bool:
@@ -153,15 +187,18 @@ def _diff(before: str, draft: Draft) -> Diff:
     return run(compare, before, draft.text) or Diff((), 0, 0, is_too_long=True)
 
 
-def _put_unreviewed(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
+def _put_unreviewed(
+    request: WriteRequest, current: Key | None, page: dict[str, Any]
+) -> HttpResponse:
     """Write a new key or a file, unless the value has a problem that the user hasn't confirmed."""
-    if not page["form"].cleaned_data["anyway"]:
-        try:
-            current = request.reader.key(draft.key)[0] if draft.base else None
-        except ClusterError as error:
-            return form_again(request, FORM_TEMPLATE, error, page)
-        if problem := without_limit(value_problem, draft.key, current, draft.value):
-            return render(request, FORM_TEMPLATE, page | {"problem": problem}, status=422)
+    form: DraftForm = page["form"]
+    draft = form.draft()
+    if form.keeps_value:  # if `current` isn't the version that the user saw, the put fails
+        draft = replace(draft, value=(current.value or b"") if current else b"")
+    elif not form.cleaned_data["anyway"]:
+        page["problem"] = without_limit(value_problem, draft.key, current, draft.value)
+        if page["problem"]:
+            return render(request, FORM_TEMPLATE, page, status=422)
     return _put(request, draft, page)
 
 
@@ -183,15 +220,12 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
             form.rebased(written.found)
             form.add_error("file", _file_conflict(request, written.found))
         else:
-            return _render_conflict(request, draft, written.found, written.revision, page)
+            return _review(request, written.found, page)
         return render(request, FORM_TEMPLATE, page, status=409)
-    toast(
-        request,
-        "Saved" if draft.base else "Created",
-        draft.key,
-        mod=written.revision,
-        to=draft.base,
-    )
+    verb = "Saved" if draft.base else "Created"
+    if form.keeps_value:
+        verb = "Changed the expiry of"
+    toast(request, verb, draft.key, mod=written.revision, to=draft.base, granted=granted)
     return redirect(key_url(request.cluster, draft.key))
 
 
@@ -199,62 +233,11 @@ def _file_conflict(request: ConsoleRequest, theirs: Key | None) -> str:
     if theirs is None:
         return "Nothing was written, because the key was deleted. Saving again creates it."
     return format_html(
-        "Nothing was written, because the key has changed. Saving again replaces"
+        "Nothing was written, because the key has changed. Saving a file replaces"
         ' <a href="{}">its value of revision {}</a>.',
         key_url(request.cluster, theirs.key),
         theirs.mod_revision,
     )
-
-
-def _render_conflict(
-    request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, page: dict[str, Any]
-) -> HttpResponse:
-    """Render the conflict page with the original value, the concurrent change and the edit."""
-    draft = page["form"].rebased(theirs)
-    original = _key_at(request, draft.key, draft.base)
-    _reveal_for_editing(request, original, theirs)
-    their_text = _text_of(theirs)
-    context = {
-        **page,
-        "draft": draft,
-        "base": visible(_text_of(original)) if original else None,
-        "theirs": theirs,
-        "their_text": visible(their_text),
-        "newest": newest,
-        "their_diff": without_limit(compare, _text_of(original), their_text) if original else None,
-        "your_text": visible(draft.text),
-        "your_diff": _diff(their_text, draft),
-        "merged": _merged(original, theirs, draft.text),
-        "may_overwrite": theirs is None or editable_text(theirs.value or b"") is not None,
-    }
-    return render(request, "keys/conflict.html", context, status=409)
-
-
-def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
-    """Return the key at `revision`, or None if it didn't exist or that version is compacted."""
-    if not revision:
-        return None
-    try:
-        version, _ = request.reader.version(key, revision)
-    except Compacted:
-        return None
-    return version
-
-
-def _merged(original: Key | None, theirs: Key | None, yours: str) -> str | None:
-    """Merge two edits of a value. Return None if they conflict or a value is not text."""
-    if original is None or theirs is None:
-        return None
-    original_text = editable_text(original.value or b"")
-    their_text = editable_text(theirs.value or b"")
-    if original_text is None or their_text is None:
-        return None
-    return merge(original_text, their_text, yours)
-
-
-def _text_of(key: Key | None) -> str:
-    """Return a key's value as text, only for display."""
-    return (key.value or b"").decode(errors="replace") if key else ""
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -268,11 +251,7 @@ def delete_key(request: WriteRequest) -> HttpResponse:
         current, _ = request.reader.key(name)
     if current is None:
         return render(request, "keys/absent.html", page, status=404)
-    context = {
-        **page,
-        "found": current,
-        "is_dialog": is_dialog(request),
-    }
+    context = {**page, "found": current, "is_dialog": is_dialog(request)}
     template = "keys/_delete.html" if is_dialog(request) else "keys/delete.html"
     return render(request, template, context)
 
@@ -283,8 +262,9 @@ def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any])
     with attempt(f"Deleting the key {show(name)}", **page):
         written = remove_key(request, "delete key", name, base=base)
     if not written.is_done:
-        context = {**page, "found": written.found, "base": base, "newest": written.revision}
-        return render(request, "keys/delete_conflict.html", context, status=409)
+        template = "keys/delete.html" if written.found else "keys/absent.html"
+        context = {**page, "found": written.found, "has_changed": True}
+        return render(request, template, context, status=409)
     toast(request, "Deleted", name, mod=written.revision, to=base)
     return redirect(list_url(request.cluster, page["folder"], show="list"))
 
@@ -294,10 +274,11 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     """Undo the last write of a key, unless the key has changed since.
 
     The query parameter `mod` is the expected mod_revision (0: the key was deleted), and `to` is the
-    revision to restore (0: delete the key)."""
+    revision to restore (0: delete the key). `lease` is the lease that was granted for the write."""
     name = key_of(request)
     expected_revision = number_of(request.GET.get("mod", ""))
     old_revision = number_of(request.GET.get("to", ""))
+    granted = lease_id(request.GET.get("lease", "0"))
     page = key_context(name, usual_options(request))
     try:
         written = _undo(request, name, expected_revision, old_revision)
@@ -318,6 +299,8 @@ def undo_put(request: WriteRequest) -> HttpResponse:
         messages.error(request, f"{show(name)} has changed again, so nothing was undone.")
     else:
         messages.success(request, f"Undone: {show(name)} is back to its previous state.")
+        if granted:
+            revoke_unused(request, granted)
         if not old_revision:  # the key is deleted, so show its folder
             return redirect(list_url(request.cluster, page["folder"]))
     return redirect(key_url(request.cluster, name))

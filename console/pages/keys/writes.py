@@ -13,7 +13,7 @@ from django.contrib import messages
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Writer
 from console.domain.byte_text import show
-from console.domain.records import Key, LeaseTime, Written
+from console.domain.records import Key, Written
 from console.models import AuditRow
 from console.pages.keys.key_forms import RestoreForm
 from console.web.access import ConsoleRequest, WriteRequest
@@ -59,17 +59,21 @@ def new_lease(request: WriteRequest, seconds: int) -> Iterator[int]:
         yield lease.id
     finally:
         if not any(write.is_applied or write.is_unknown for write in request.writer.sent):
-            _revoke_unused(request, writer, lease)
+            revoke_unused(request, lease.id)
 
 
-def _revoke_unused(request: WriteRequest, writer: Writer, lease: LeaseTime) -> None:
-    command = etcdctl_for(request.cluster).line("lease revoke", lease.id_hex)
+def revoke_unused(request: WriteRequest, lease: int) -> None:
+    """Revoke a lease that the console has granted for a key, unless keys are attached to it."""
+    writer = Writer(request.cluster)
+    command = etcdctl_for(request.cluster).line("lease revoke", lease)
     try:
-        with recorded(request, "revoke lease", lease.id_hex, command=command, writer=writer):
-            writer.revoke_lease(lease.id)
+        found = request.reader.lease_time(lease, has_keys=True)
+        if found.keys or found.is_gone:
+            return
+        with recorded(request, "revoke lease", found.id_hex, command=command, writer=writer):
+            writer.revoke_lease(lease)
     except ClusterError:
-        text = f"The new lease {lease.id_hex} couldn't be revoked. It has no keys, and will expire."
-        messages.warning(request, text)
+        messages.warning(request, f"The new lease {lease:x} couldn't be revoked. It will expire.")
 
 
 def remove_key(request: WriteRequest, action: str, key: bytes, *, base: int) -> Written:
@@ -87,13 +91,17 @@ def note_result(row: AuditRow, is_done: bool, revision: int) -> None:
     row.revision_after = revision
 
 
-def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) -> None:
+def toast(
+    request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int, granted: int = 0
+) -> None:
     """Show a success message with an Undo button.
 
     `verb` begins the message, and must be "Deleted" for a deletion. `mod` is the revision of the
-    write. `to` is the revision that Undo restores; with 0, Undo deletes the key.
+    write. `to` is the revision that Undo restores; with 0, Undo deletes the key. Undo also
+    revokes the lease that was `granted` for the write.
     """
-    undo = key_url(request.cluster, key, "undo_put", mod=0 if verb == "Deleted" else mod, to=to)
+    expected = 0 if verb == "Deleted" else mod
+    undo = key_url(request.cluster, key, "undo_put", mod=expected, to=to, lease=f"{granted:x}")
     messages.success(request, f"{verb} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
 
 

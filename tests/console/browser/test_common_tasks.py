@@ -85,8 +85,9 @@ def test_edit_conflict_shows_old_current_and_edited_value(tab: Visit, served_sto
     # The response is 409, which the browser logs as a failed load.
     page.get_by_role("button", name="Save", exact=True).click()
     expect_state(page, "changed")
-    for name, text in (("Base", "base\n"), ("Theirs", "theirs\n"), ("Yours", "mine\n")):
-        expect(page.get_by_role("region", name=name, exact=True)).to_have_text(text)
+    expect(page.locator(".diff .del")).to_contain_text(["base", "theirs"])
+    expect(page.locator(".diff .add")).to_contain_text(["theirs", "mine"])
+    expect(page.get_by_role("button", name="Back to editing")).to_be_focused()
     tab.assert_accessible()
     assert served_store.get(b"/race").value == b"theirs\n"
     page.get_by_role("button", name="Overwrite with yours").click()

@@ -13,8 +13,9 @@ from django.urls import reverse
 from console.cluster_api import ClusterError, OutcomeUnknown, Writer
 from console.domain.byte_text import show
 from console.models import AuditRow
+from tests.console.support.html_forms import forms_of
 from tests.console.support.keys import page_of, post_to
-from tests.console.support.pages import errors, hidden, links, select, text_of, texts, toast
+from tests.console.support.pages import errors, hidden, links, select, states, text_of, texts, toast
 
 NEW_LEASE = {"choice": "ttl", "lasts": "30d"}
 FLAG = "\U0001f3f4\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f"
@@ -22,6 +23,11 @@ FLAG = "\U0001f3f4\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f"
 
 def create(browser, key: bytes, **fields: object):
     return browser.post(reverse("new_key", args=["one"]), {"key": show(key), **fields})
+
+
+def submit(browser, page, **entered):
+    """Press the first button of the editor's or the review's last form."""
+    return forms_of(page)[-1].submit(browser, entered)
 
 
 def as_file(content: bytes) -> dict[str, object]:
@@ -34,7 +40,7 @@ def granted_lease() -> int:
 
 @pytest.mark.parametrize("content", [b"\x89PNG\r\n\x00", b"a\r\nb\n", b""])
 def test_file_is_stored_unchanged_with_its_lease(as_editor, store, prefix, content) -> None:
-    create(as_editor, prefix, value="ignored", **as_file(content), **NEW_LEASE)
+    create(as_editor, prefix, **as_file(content), **NEW_LEASE)
     assert (store.get(prefix).value, store.get(prefix).lease) == (content, granted_lease())
 
 
@@ -43,10 +49,9 @@ def test_taken_name_is_corrected_and_the_file_is_asked_for_again(as_editor, stor
     page = create(as_editor, prefix, **as_file(b"mine"))
     assert errors(page) == {"key"}
     assert links(select(page, "#key_error")[0]) == [f"/c/one/key?key={show(prefix)}"]
-    source = select(page, "[name=source][checked]")[0]["value"]
-    assert errors(create(as_editor, prefix + b"2", source=source)) == {"file"}
+    assert errors(submit(as_editor, page, key=show(prefix + b"2"))) == {"file"}
     assert store.get(prefix + b"2") is None
-    create(as_editor, prefix + b"2", **hidden(page.text), **as_file(b"mine"))
+    create(as_editor, prefix + b"2", **hidden(page.text) | as_file(b"mine"))
     assert (store.get(prefix).value, store.get(prefix + b"2").value) == (b"theirs", b"mine")
 
 
@@ -60,14 +65,84 @@ def test_file_is_saved_at_the_second_try_after_a_conflict(
     store.put(prefix, b"theirs")
     if is_deleted:
         store.delete(prefix)
-    page = post_to(as_editor, prefix, "edit_key", hidden(page.text) | as_file(b"\xfe"))
+    page = submit(as_editor, page, file=b"\xfe")
     assert (page.status_code, errors(page)) == (409, {"file"})
-    expiry = {
-        "choice": select(page, "[name=choice][checked]")[0]["value"],
-        "lease": select(page, "#lease")[0]["value"],
-    }
-    post_to(as_editor, prefix, "edit_key", hidden(page.text) | expiry | as_file(b"\xfe"))
+    assert select(page, "#file[required]") and not select(page, "textarea")
+    submit(as_editor, page, file=b"\xfe")
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"\xfe", lease)
+
+
+def test_expiry_of_a_binary_value_changes_without_a_file(as_editor, store, prefix) -> None:
+    store.put(prefix, b"\x89PNG")
+    page = page_of(as_editor, prefix, "edit_key", source="text")
+    assert not select(page, "textarea, #file[required]")
+    assert errors(submit(as_editor, page)) == {"file"}
+    assert "expiry" in toast(as_editor.get(submit(as_editor, page, **NEW_LEASE).url))
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"\x89PNG", granted_lease())
+
+
+@pytest.mark.parametrize("theirs", [b"\xfe", None])
+def test_change_of_expiry_never_brings_back_an_old_value(as_editor, store, prefix, theirs) -> None:
+    store.put(prefix, b"\xff")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, theirs) if theirs else store.delete(prefix)
+    page = submit(as_editor, page, **NEW_LEASE)
+    assert page.status_code == 409
+    assert submit(as_editor, page).status_code == (302 if theirs else 422)
+    assert getattr(store.get(prefix), "value", None) == theirs
+
+
+@pytest.mark.parametrize("step", ["review", "put"])
+@pytest.mark.parametrize("value", ['{"a":5,}', '{"password":"••••••••"}'])
+def test_conflict_checks_the_value(as_editor, store, prefix, step: str, value: str) -> None:
+    base = store.put(prefix, b'{"a":1}')
+    store.put(prefix, b'{"a":2}')
+    page = post_to(as_editor, prefix, "edit_key", {"base": base, "value": value, "step": step})
+    assert {"changed", "syntax-error"} <= set(states(page))
+    assert texts(page, "button[value=put]") == ["Save anyway"]
+
+
+def test_repeated_save_says_that_the_value_is_saved(as_editor, store, prefix) -> None:
+    fields = {"base": store.put(prefix, b"old"), "value": "mine"}
+    store.put(prefix, b"mine")
+    page = post_to(as_editor, prefix, "edit_key", fields)
+    assert "already-saved" in states(page) and not select(page, ".diff, .btn.danger")
+
+
+def test_repeated_rename_leads_to_the_new_name(as_editor, store, prefix) -> None:
+    fields = {"base": store.put(prefix, b"v"), "new": show(prefix + b"new")}
+    renamed = post_to(as_editor, prefix, "rename_key", fields)
+    assert post_to(as_editor, prefix, "rename_key", fields).url == renamed.url
+    assert "Nothing was written" in toast(as_editor.get(renamed.url), "info")
+    assert post_to(as_editor, prefix, "rename_key", fields | {"new": "/other"}).status_code == 404
+
+
+def test_conflict_with_a_binary_value_shows_no_diff(as_editor, store, prefix) -> None:
+    fields = {"base": store.put(prefix, b"old"), "value": "mine"}
+    store.put(prefix, b"\xff\n" * 1000)
+    page = post_to(as_editor, prefix, "edit_key", fields)
+    assert {"changed", "binary"} <= set(states(page)) and not select(page, ".diff")
+
+
+@pytest.mark.also_on_etcd
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("view", ["new_key", "edit_key", "duplicate_key"])
+def test_undo_revokes_the_new_lease_unless_another_key_has_it(
+    as_editor, store, prefix, view: str, is_shared: bool
+) -> None:
+    base = store.put(prefix, b"v")
+    fields = {
+        "new_key": {"key": show(prefix + b"new")},
+        "edit_key": {"base": base, "step": "put"},
+        "duplicate_key": {"base": base, "new": show(prefix + b"new")},
+    }[view]
+    page = as_editor.get(post_to(as_editor, prefix, view, fields | NEW_LEASE).url)
+    if is_shared:
+        store.put(prefix + b"other", b"v", granted_lease())
+    undone = as_editor.post(select(page, ".toast form")[0]["action"], follow=True)
+    assert "Undone" in toast(undone)
+    assert (store.client.get_lease(granted_lease()).TTL > 0) == is_shared
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"v", 0)
 
 
 @pytest.mark.also_on_etcd

@@ -161,6 +161,12 @@ def test_key_list_omits_values_if_they_are_too_large(as_viewer, store, prefix) -
     text = listed(as_viewer, prefix)
     assert len(keys_on(text)) == 33
     assert "only keys are shown" in text
+    by_change = as_viewer.get(
+        reverse("keys", args=["one"]), {"prefix": show(prefix), "order": "changed"}
+    )
+    assert "only keys are shown" not in by_change.text
+    for page in text, by_change:
+        assert len(select(page, ".keys thead th")) == len(select(page, "tbody tr:first-child > *"))
     for number in range(33):
         store.delete(prefix + b"%02d" % number)
 
@@ -388,8 +394,7 @@ def test_value_that_does_not_round_trip_as_text_is_not_editable(
     assert "not-editable" in states(page_of(as_editor, prefix))
     response = page_of(as_editor, prefix, "edit_key")
     assert "not-editable" in states(response)
-    assert select(response, "[name=source][checked]")[0]["value"] == "file"
-    assert text_of(response, "textarea") == ""
+    assert select(response, "#file") and not select(response, "textarea")
 
 
 def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
@@ -491,7 +496,7 @@ def test_edit_conflict_is_shown_even_if_the_old_value_is_compacted(
     store.compact(store.revision())
     response = edit(as_editor, prefix, "yours", base)
     assert response.status_code == 409
-    assert "base-compacted" in states(response)
+    assert "not-compared" in states(response)
 
 
 def test_key_deletion_requires_a_confirmation(as_editor, store, prefix) -> None:
@@ -514,6 +519,9 @@ def test_deletion_of_a_concurrently_changed_key_is_a_conflict(as_editor, store, 
     assert response.status_code == 409
     assert "Nothing was deleted" in response.text
     assert keys_on(listed(as_editor, prefix)) == [show(prefix)]
+    assert post_to(as_editor, prefix, "delete_key", hidden(response.text)).status_code == 302
+    repeated = post_to(as_editor, prefix, "delete_key", hidden(response.text))
+    assert (repeated.status_code, states(repeated)) == (409, ["not-found"])
 
 
 def undo(browser: Browser, page: str):
@@ -547,7 +555,7 @@ def test_version_kept_by_compaction_is_used_by_conflicts_and_undo(as_editor, sto
     store.compact(store.put(prefix + b"x", b"v"))
     edit(as_editor, prefix, "two", base)
     page = page_of(as_editor, prefix).text
-    assert "base-compacted" not in states(edit(as_editor, prefix, "three", base))
+    assert "not-compared" not in states(edit(as_editor, prefix, "three", base))
     undo(as_editor, page)
     assert store.get(prefix).value == b"one"
 
@@ -579,7 +587,7 @@ def test_overwriting_after_a_conflict_saves_the_expiry_that_was_shown(
     base = store.put(prefix, b"one", held) if is_held else 0
     store.put(prefix, b"theirs", store.grant_lease(3600))
     page = edit(as_editor, prefix, "yours", base, held_lease=f"{held:x}" if held else "")
-    assert "detaches their lease" in text_of(page, "#expiry")
+    assert "Detaches lease" in text_of(page, "#saving")
     post_to(as_editor, prefix, "edit_key", hidden(page.text) | {"value": "yours", "step": "put"})
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"yours", held)
 
@@ -594,7 +602,9 @@ def test_leased_key_that_is_created_again_does_not_become_permanent(
     if has_ended:
         store.client.revoke_lease(lease)
     page = edit(as_editor, prefix, "two", base, held_lease=f"{lease:x}")
-    again = as_editor.post(reverse("new_key", args=["one"]), hidden(page.text) | {"value": "two"})
+    again = post_to(
+        as_editor, prefix, "edit_key", hidden(page.text) | {"value": "two", "step": "put"}
+    )
     if has_ended:
         assert again.status_code == 422 and store.get(prefix) is None
     else:
