@@ -150,14 +150,12 @@ class AuthorFilter:
     """Selects the changes of one author, ignoring case; all changes if `author` is empty.
 
     Afterwards, `is_refused` and `unanswered` say why changes may be missing, as in `AuthorLookup`.
-    `has_unknown` is whether a change was left out because it has no recorded author.
     history/_author_gaps.html shows these reasons."""
 
     def __init__(self, cluster: Cluster, author: str) -> None:
         self._cluster = cluster
         self.author = author
         self.is_refused = False
-        self.has_unknown = False
         self.unanswered: list[str] = []
 
     def select(self, entries: list[TimelineEntry]) -> list[TimelineEntry]:
@@ -171,7 +169,6 @@ class AuthorFilter:
         self.unanswered = sorted({*self.unanswered, *lookup.unanswered})
         changes = _members_changes(cluster, shown, lookup.authors)
         changes |= _accounts_changes(cluster, shown, changes)
-        self.has_unknown |= not all(change.author for change in changes.values())
         return [entry for entry in entries if changes[entry.revision].is_by(self.author)]
 
 

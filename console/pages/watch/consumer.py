@@ -34,7 +34,6 @@ from console.pages.watch.context import (
     chips_html,
     counts_html,
     dropped_html,
-    export_url,
     position_after,
     reveal_html,
     rows_html,
@@ -224,7 +223,6 @@ class WatchConsumer(LiveConsumer):
         sent: dict[str, str] = {}
         sent_at = time.monotonic()
         rate = _EventRate()
-        export = export_url(self.cluster, scope)
         connection = self.cluster.changed_at, self.cluster.credentials
         while True:
             if (self.cluster.changed_at, self.cluster.credentials) != connection:
@@ -257,7 +255,7 @@ class WatchConsumer(LiveConsumer):
                 self._is_paused,
                 bool(scope.change_filter.author),
             )
-            current = {"chips": chips_html(feed), "counts": counts_html(counts, position, export)}
+            current = {"chips": chips_html(feed), "counts": counts_html(counts, position)}
             fragments += [html for name, html in current.items() if sent.get(name) != html]
             if fragments or time.monotonic() - sent_at > HEARTBEAT_SECONDS:
                 sent = current

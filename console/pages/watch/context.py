@@ -191,14 +191,9 @@ class Counts:
     includes_other_authors: bool = False
 
 
-def counts_html(counts: Counts, position: Position, export: str) -> str:
-    context = {
-        "counts": counts,
-        "position": position,
-        "packed": pack(position),
-        "export_url": export,
-    }
-    return render_to_string("watch/_counts.html", {**context, "oob": True})
+def counts_html(counts: Counts, position: Position) -> str:
+    context = {"counts": counts, "position": position, "packed": pack(position), "oob": True}
+    return render_to_string("watch/_counts.html", context)
 
 
 def position_after(position: Position, batch: EventBatch) -> Position:
@@ -209,12 +204,6 @@ def position_after(position: Position, batch: EventBatch) -> Position:
         tuple(Cursor(keys, revision) for keys, revision in batch.reached),
         (creates + total.creates, puts + total.puts, deletes + total.deletes),
     )
-
-
-def export_url(cluster: Cluster, scope: Scope) -> str:
-    """Return the URL that exports all events since the start of the watch, including those that
-    wait during a pause."""
-    return pairs_url(reverse("watch_export", args=[cluster.slug]), scope.query())
 
 
 def listed_ranges(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> list[ListedRange]:

@@ -21,8 +21,8 @@ RANGES_MAX = 8
 class Scope:
     """The ranges and filters of a watch.
 
-    Empty `requested` means all keys. `start` is the first revision of the list and the export, or 0
-    if the watch hasn't begun. Links keep it, so that no event is lost when a filter changes.
+    Empty `requested` means all keys. `start` is the first revision of the list, or 0 if the watch
+    hasn't begun. Links keep it, so that no event is lost when a filter changes.
 
     After `limited_to`, `readable_parts` has the parts of the requested ranges that the etcd user
     may read. URLs never contain these parts, so every link keeps what the user asked for.

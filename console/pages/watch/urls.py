@@ -2,9 +2,8 @@
 
 from django.urls import path
 
-from console.pages.watch import views, views_export
+from console.pages.watch import views
 
 pages = [
     path("/watch", views.watch, name="watch"),
-    path("/watch/export", views_export.export, name="watch_export"),
 ]

@@ -26,7 +26,6 @@ from console.monitoring.authors import AuthorFilter
 from console.pages.watch.context import (
     ROWS_MAX,
     dropped_context,
-    export_url,
     history_url,
     listed_ranges,
     row_context,
@@ -153,7 +152,6 @@ def _events_context(
         "position": position,
         "packed": pack(position),
         "socket_url": pairs_url(f"{reverse('home')}ws/c/{cluster.slug}/watch", socket_query),
-        "export_url": export_url(cluster, scope),
         "command": "\n".join(etcdctl.watch(keys, past.newest + 1) for keys in ranges),
     }
     if past.start <= past.compacted:

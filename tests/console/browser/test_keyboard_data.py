@@ -276,9 +276,7 @@ def test_versions_are_compared_and_restored_by_keyboard(
     expect(page).to_have_url(re.compile(f"/revision/{revisions[1]}$"))
 
 
-def test_watch_is_started_paused_and_exported_by_keyboard(
-    keys: Keyboard, served_store: Store
-) -> None:
+def test_watch_is_started_and_paused_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     rows = page.locator("#watch-rows > li").filter(has_text=re.compile("/eye/|/ear/"))
     chip = page.locator("#watch-chips")
@@ -304,10 +302,6 @@ def test_watch_is_started_paused_and_exported_by_keyboard(
     keys.press("p")
     expect(rows).to_have_count(2)
     expect(rows.first).to_contain_text("old → new")
-    keys.to("link", "Export as NDJSON")
-    with page.expect_download() as download:
-        keys.press("Enter")
-    assert b"/eye/a" in download.value.path().read_bytes()
     keys.field("Key contains", "other", role="searchbox")
     keys.unfold("More filters")
     keys.choose("Events", "del")

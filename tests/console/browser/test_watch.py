@@ -55,7 +55,7 @@ class Flood:
             self.events += 1000
 
 
-def test_watch_events_appear_and_are_exported(tab: Visit, served_store) -> None:
+def test_watch_events_appear(tab: Visit, served_store) -> None:
     tab.open("/c/local/keys")
     page = tab.page
     tab.chord("g", "w")
@@ -75,9 +75,6 @@ def test_watch_events_appear_and_are_exported(tab: Visit, served_store) -> None:
     served_store.delete(b"/live/<u>one")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(3)
     expect(page.locator("#watch-counts")).to_contain_text("1 deleted")
-    with page.expect_download() as download:
-        page.get_by_role("link", name="Export as NDJSON").click()
-    assert len(download.value.path().read_text().splitlines()) == 3
 
 
 def test_one_click_hides_heartbeats(tab: Visit, served_store) -> None:
@@ -206,9 +203,6 @@ def test_filter_keeps_the_pause_and_every_event(tab: Visit, served_store) -> Non
     expect(page.locator(ROWS)).to_have_count(49)
     served_store.put(b"/kept/odd/late", b"v")
     expect(page.locator("#watch-counts")).to_contain_text("Paused: 1 waiting")
-    with page.expect_download() as download:
-        page.get_by_role("link", name="Export as NDJSON").click()
-    assert len(download.value.path().read_text().splitlines()) == 50
     page.get_by_role("button", name="Resume").click()
     expect(page.locator(ROWS)).to_have_count(50)
     page.go_back()

@@ -22,16 +22,12 @@ def taken(monkeypatch) -> queue.Queue:
     return slot
 
 
-@pytest.mark.parametrize(
-    "page", ["keys", "key", "key_history", "history", "watch", "watch_export", "locks"]
-)
+@pytest.mark.parametrize("page", ["keys", "key", "key_history", "history", "watch", "locks"])
 def test_page_with_large_values_needs_a_slot_and_returns_it(
     as_viewer, store, prefix, taken, page
 ) -> None:
-    revision = store.put(prefix + b"k", bytes(read_slots.SMALL_BYTES))
+    store.put(prefix + b"k", bytes(read_slots.SMALL_BYTES))
     query = {"prefix": show(prefix), "key": show(prefix + b"k")}
-    if page == "watch_export":
-        query["from"] = revision
     assert as_viewer.get(reverse(page, args=["one"]), query).status_code == 503
     taken.get()
     assert as_viewer.get(reverse(page, args=["one"]), query).status_code == 200

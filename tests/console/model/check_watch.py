@@ -3,9 +3,6 @@ of its WebSocket."""
 
 from __future__ import annotations
 
-import base64
-import json
-
 from tests.console.model.check_history import CHANGE_ROWS, revision_of
 from tests.console.model.visitor import Visitor
 from tests.console.support.pages import select
@@ -26,16 +23,6 @@ def check_watch_after_a_filter(visitor: Visitor) -> None:
     listed = [revision_of(row) for row in select(page, CHANGE_ROWS) if revision_of(row) >= start]
     assert listed == list(wanted)[: len(listed)]
     assert listed == list(wanted) or select(page, "[data-state=dropped][data-incomplete]")
-
-    [link] = select(page, "a[download]")
-    lines = [json.loads(line) for line in visitor.browser.get(link["href"]).content.splitlines()]
-    end = min(int(line.get("from_revision", model.newest + 1)) for line in [*lines, {}])
-    exported = [
-        (int(one["revision"]), base64.b64decode(one["key"])) for one in lines if "key" in one
-    ]
-    assert sorted(event for event in exported if start <= event[0] < end) == sorted(
-        (revision, key) for revision, keys in wanted.items() if revision < end for key in keys
-    )
 
 
 CHECKS = [check_watch_after_a_filter]

@@ -78,7 +78,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "palette_keys": (Role.VIEWER, False),
     "palette_search": (Role.VIEWER, False),
     "watch": (Role.VIEWER, False),
-    "watch_export": (Role.VIEWER, False),
     "leases": (Role.VIEWER, False),
     "grant_lease": (Role.EDITOR, True),
     "lease": (Role.VIEWER, False),

@@ -52,7 +52,7 @@ MORE = {
 }
 SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{preview}", "{file}", "{upload}"}
 """Placeholders for jobs and snapshot files. Their pages make no calls to the cluster."""
-STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
+STREAMED = {"export_keys", "save_snapshot", "download_snapshot"}
 """Downloads, whose number of calls depends on the amount of data."""
 
 KEYS_COUNT = 300

@@ -70,13 +70,12 @@ def test_reveal_is_audited_again_after_the_clock_was_set_back(as_editor, store, 
 
 def test_every_way_around_the_mask_is_audited(as_editor, store, prefix: bytes) -> None:
     folder, key = prefix.decode(), prefix.decode() + "password"
-    revision = store.put(key.encode(), SECRET.encode())
+    store.put(key.encode(), SECRET.encode())
     search = url("key_search", prefix=folder, q="hunt", **{"in": "values"})
     for address, action in {
         url("key_raw", key=key): "download value",
         url("edit_key", key=key): "open secret in editor",
         url("export_keys", prefix=folder): "export keys",
-        url("watch_export", prefix=folder, **{"from": revision}): "export changes",
         search: "search values",
     }.items():
         assert as_editor.get(address).status_code == 200

@@ -115,14 +115,6 @@ def test_filter_asks_all_members_and_names_the_one_that_is_down(db, tmp_path) ->
         assert reason.endswith(f"revision {written[0]}: {members[2].name} didn't answer.")
 
 
-def test_export_of_watch_has_only_the_authors_events(as_editor, store, prefix) -> None:
-    as_editor.post("/c/one/keys/new", {"key": show(prefix + b"edited"), "value": "v"})
-    store.put(prefix + b"heartbeat", b"v")
-    [link] = select(filtered(as_editor, "watch?", prefix, "eddie"), "a[download]")
-    exported = as_editor.get(f"{link['href']}&to={store.revision()}").text
-    assert "edited" in exported and "heartbeat" not in exported
-
-
 def test_change_of_a_user_is_also_found_by_its_address(db, tmp_path) -> None:
     with running_cluster(KEYDECK, tmp_path, flags=[FAST_HASHES]) as [member]:
         with member.client() as client:

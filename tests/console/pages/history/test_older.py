@@ -50,7 +50,6 @@ def test_opening_a_page_watches_no_old_revision(as_admin, store, prefix, old, mo
         f"key/history?key={show(prefix)}kept",
         f"revision/{old[2]}",
         "watch",
-        "watch/export",
     ):
         assert as_admin.get(f"/c/one/{path}").status_code == 200, path
         # A watch from a compacted revision is cancelled before anything is read.

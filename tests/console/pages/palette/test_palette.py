@@ -52,7 +52,7 @@ def test_palette_offers_what_the_role_allows(as_editor, as_admin) -> None:
 NOT_IN_PALETTE = {
     # Sign-in, redirects and parts of other pages
     *("home", "login", "sso_start", "sso_end", "etcd_sign_in", "palette", "palette_keys"),
-    *("cluster_alerts", "key_tree", "key_revisions", "palette_search", "watch_export"),
+    *("cluster_alerts", "key_tree", "key_revisions", "palette_search"),
     # Pages about one object, which its own page links to
     *("key", "key_raw", "key_history", "key_access", "edit_key", "delete_key", "rename_key"),
     *("duplicate_key", "restore_key", "delete_keys", "restore_previous", "free_space", "disarm"),

@@ -514,9 +514,3 @@ def test_command_that_covers_more_than_the_team_may_read_says_so(bea, root: Stor
         assert "command-denied" not in states(bea.get(url(name, prefix="/a/"))), name
     assert "command-denied" in states(bea.get(url("keys", prefix="/")))
     assert "command-denied" in states(bea.get(url("history", prefix="/")))
-
-
-def test_export_of_a_watch_marks_the_ranges_that_it_leaves_out(bea, monkeypatch) -> None:
-    monkeypatch.setattr("console.pages.watch.scope.RANGES_MAX", 2)
-    lines = map(json.loads, bea.get(url("watch_export")).content.splitlines())
-    assert {"gap": "too many ranges", "range": "/one"} in list(lines)

@@ -1,9 +1,8 @@
-"""Watch pages, their socket and their export, against real servers."""
+"""The watch page and its socket, against real servers."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import html
 import json
 import re
@@ -21,9 +20,9 @@ from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
 from console.models import Account, Cluster, PersonalCredentials
-from console.pages.watch import consumer, late_authors, views, views_export
+from console.pages.watch import consumer, late_authors, views
 from console.web import live
-from console.web.key_urls import pairs_url, query_url
+from console.web.key_urls import pairs_url
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import KeyRange, prefix_range
 from kvserver.client.resumable_watch import Events
@@ -53,7 +52,7 @@ def reset_open_watches(monkeypatch) -> None:
     monkeypatch.setattr(consumer.WatchConsumer, "ranges_open", Counter())
 
 
-# --- the page without scripts, and the export ---------------------------------------------------
+# --- the page without scripts -------------------------------------------------------------------
 
 
 def page(browser, *pairs: tuple[str, str], **query: str):
@@ -142,18 +141,6 @@ def test_watch_page_explains_an_invalid_range(as_viewer, query) -> None:
     assert "ws-connect" in response.text
 
 
-def exported(browser, **query: object) -> list[dict]:
-    response = browser.get(query_url(reverse("watch_export", args=["one"]), **query))
-    assert response.status_code == 200
-    assert response["Content-Disposition"].startswith("attachment")
-    return [json.loads(line) for line in response.content.splitlines()]
-
-
-def export_of(browser, response) -> list[dict]:
-    [link] = select(response, "a[download]")
-    return [json.loads(line) for line in browser.get(link["href"]).content.splitlines()]
-
-
 @pytest.mark.also_on_etcd
 def test_hiding_a_key_keeps_all_other_events_since_the_start(as_viewer, store, prefix) -> None:
     written = [store.put(prefix + b"quiet", b"v")]
@@ -163,8 +150,6 @@ def test_hiding_a_key_keeps_all_other_events_since_the_start(as_viewer, store, p
     response = as_viewer.get(hide["href"])
     assert revisions(response.text) == written[::-1]
     assert not select(response, "[data-incomplete]")
-    written.append(store.put(prefix + b"during-a-pause", b"v"))
-    assert [int(line["revision"]) for line in export_of(as_viewer, response)] == written
 
 
 def test_events_since_the_start_that_are_not_listed_are_marked(
@@ -179,60 +164,23 @@ def test_events_since_the_start_that_are_not_listed_are_marked(
         counts(response)[f"{gap}-{end}"] for gap in ("gap", "dropped") for end in ("first", "last")
     ]
     assert marked == written[:4]
-    gap, *events = export_of(as_viewer, response)
-    assert gap["gap"] == "compacted" and len(events) == 4
 
 
 @pytest.mark.also_on_etcd
-def test_watch_that_has_no_events_yet_exports_an_empty_file(as_viewer, prefix) -> None:
+def test_watch_from_a_future_revision_is_empty(as_viewer, prefix) -> None:
     response = page(as_viewer, ("from", str(2**62)), prefix=show(prefix))  # as after a restore
-    assert export_of(as_viewer, response) == []
+    assert response.status_code == 200 and not select(response, "#watch-rows > li")
 
 
 def test_filter_by_author_marks_events_without_an_author(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
     first = store.put(prefix, b"v")
-    query = {"prefix": show(prefix), "author": "127.0.0.1", "from": first}
-    assert [line.get("gap") for line in exported(as_viewer, **query)] == [None]
+    query = {"prefix": show(prefix), "author": "127.0.0.1", "from": str(first)}
+    assert revisions(page(as_viewer, **query).text) == [first]
     monkeypatch.setattr("console.cluster_api.authors.read_authors", lambda *_: {})
-    assert exported(as_viewer, **query) == [{"gap": "unknown authors"}]
-    assert "unknown-authors" in states(page(as_viewer, **query))
-
-
-@pytest.mark.also_on_etcd
-def test_watch_export_writes_revisions_as_strings_and_keys_and_values_as_base64(
-    as_viewer, store, prefix
-) -> None:
-    first = store.put(prefix, b"\xff\x00")
-    last = store.put(prefix, b"new")
-    store.put(prefix, b"later")
-    lines = exported(as_viewer, prefix=show(prefix), **{"from": first, "to": last})
-    assert [line["revision"] for line in lines] == [str(first), str(last)]
-    assert base64.b64decode(lines[1]["before"]["value"]) == b"\xff\x00"
-    assert base64.b64decode(lines[1]["key"]) == prefix
-    assert [line["type"] for line in lines] == ["CREATE", "PUT"]
-
-
-@pytest.mark.also_on_etcd
-def test_watch_export_marks_missing_events(as_viewer, store, prefix, monkeypatch) -> None:
-    first = store.put(prefix, b"1")
-    written = [store.put(prefix, b"%d" % number) for number in range(4)]
-    store.compact(first)
-    monkeypatch.setattr(views_export, "EXPORT_EVENTS_MAX", 2)
-    lines = exported(as_viewer, prefix=show(prefix), **{"from": first - 1})
-    assert lines[0] == {"gap": "compacted", "compact_revision": str(first)}
-    assert [line.get("revision") for line in lines[1:3]] == [str(written[0]), str(written[1])]
-    assert lines[3] == {"gap": "not exported", "from_revision": str(written[2])}
-
-
-@pytest.mark.also_on_etcd
-def test_watch_export_of_several_ranges_is_ordered_by_revision(as_viewer, store, prefix) -> None:
-    written = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"a/2", b"x/1")]
-    ranges = [("prefix", show(prefix + part)) for part in (b"b/", b"a/")]
-    path = pairs_url(reverse("watch_export", args=["one"]), [*ranges, ("from", str(written[0]))])
-    lines = [json.loads(line) for line in as_viewer.get(path).content.splitlines()]
-    assert [line["revision"] for line in lines] == [str(revision) for revision in written[:3]]
+    response = page(as_viewer, **query)
+    assert "unknown-authors" in states(response) and not select(response, "#watch-rows > li")
 
 
 # --- the socket ---------------------------------------------------------------------------------
