@@ -149,7 +149,14 @@ def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Momen
     Raises `NotRestorable` if the backup doesn't cover that time or revision."""
     all_periods = required_periods(cluster)
     catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
-    return catalog.find(time=time.timestamp() if time else None, revision=revision)
+    if time is None:
+        return catalog.find(revision=revision)
+    # Pages show the end of a recording as a whole second, of which the backup covers only a part.
+    ends = [period.end for period in all_periods]
+    ends += [since for period in all_periods for since, _ in period.gaps]
+    seconds = time.timestamp()
+    in_that_second = [end for end in ends if int(seconds) <= end < seconds]
+    return catalog.find(time=max(in_that_second, default=seconds))
 
 
 def keys_at(moment: backup.Moment, prefix: bytes) -> Iterator[Key]:

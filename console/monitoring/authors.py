@@ -108,7 +108,11 @@ class Change:
 
 def _clock(at: datetime, pattern: str) -> str:
     local = localtime(at)
-    return f"{local:{pattern}}" if local.date() == localdate() else f"{local.day} {local:%b %H:%M}"
+    today = localdate()
+    if local.date() == today:
+        return f"{local:{pattern}}"
+    year = "" if local.year == today.year else f" {local.year}"
+    return f"{local.day} {local:%b}{year} {local:{pattern}}"
 
 
 def record_author(cluster: Cluster, account_name: str, result: TxnResult) -> None:

@@ -34,6 +34,12 @@ SAMPLE_AGE_SECONDS_MAX = 3
 """Maximum age of the members' responses in a sample (monitoring/sampler.py)."""
 SAMPLE_DELAY_SECONDS_MAX = 20
 """How late a sample may be before the samples count as interrupted."""
+END_OF_SECOND = 999_999
+"""The microsecond of a time that was entered as a whole second (web/revision_field.py)."""
+AFTER_THAT_SECOND = (
+    "This is the state after the changes made in that second. For the state before them, enter "
+    "the previous second."
+)
 
 
 class SampledRevisions:
@@ -227,7 +233,8 @@ class RevisionAtTime:
     def description(self) -> str:
         at = time_text(self.requested)
         if self.is_exact:
-            return f"Revision {self.revision} was current at {at}."
+            note = f" {AFTER_THAT_SECOND}" if self.requested.microsecond == END_OF_SECOND else ""
+            return f"Revision {self.revision} was current at {at}.{note}"
         if self.is_disputed:
             return (
                 f"The revision at {at} is uncertain, because a member's clock was wrong for "
@@ -259,7 +266,8 @@ def revision_at_time(
     lowest, highest, is_disputed = revision_bounds(cluster, health, requested, newest)
     if not lowest:
         raise NoRevisionAtTime(
-            f"There is no record of the revision at {at}. Enter a revision or a later time."
+            f"There is no record of the revision at {at}. Enter a revision instead; History "
+            "lists them."
         )
     if lowest < compacted:
         raise NoRevisionAtTime(

@@ -47,7 +47,7 @@ def next_second() -> str:
     """Wait for the next whole second, which is the precision of the records, and return it."""
     second = int(time.time()) + 1
     wait_until(lambda: time.time() > second, 60, "the next second")
-    return datetime.fromtimestamp(second, UTC).isoformat()
+    return datetime.fromtimestamp(second, UTC).isoformat(timespec="milliseconds")
 
 
 def test_value_at_a_time_is_the_same(as_viewer, server, store, prefix) -> None:

@@ -29,7 +29,7 @@ from console.jobs.backups.open_backup import file_of
 from console.jobs.transfer.comparisons import walk
 from console.jobs.transfer.plan import PlanFacts
 from console.models import Cluster, Job
-from console.monitoring.time_lookup import NoRevisionAtTime
+from console.monitoring.time_lookup import AFTER_THAT_SECOND, END_OF_SECOND, NoRevisionAtTime
 from console.pages.keys.context import keys_context
 from console.pages.transfer.forms import (
     FILE_BYTES_MAX,
@@ -291,7 +291,10 @@ def _backup_moment(cluster: Cluster, text: str) -> Moment:
         return continuous_backup.find(cluster, time=None, revision=number_of(text))
     if time == current_time:  # "now" means the newest state in the backup
         return continuous_backup.find(cluster, time=None, revision=0)
-    return continuous_backup.find(cluster, time=time, revision=0)
+    moment = continuous_backup.find(cluster, time=time, revision=0)
+    if time.microsecond == END_OF_SECOND and not moment.notes:
+        return replace(moment, notes=(AFTER_THAT_SECOND,))
+    return moment
 
 
 def _source_cluster(request: ConsoleRequest, slug: str) -> Cluster:

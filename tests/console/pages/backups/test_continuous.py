@@ -27,7 +27,7 @@ from console.monitoring.background import Lease
 from console.monitoring.continuous_backup import backup_state
 from kvserver.backup import Policy, Retention, format, open_target, read_catalog, save_snapshot
 from tests.backup.helpers import write_series
-from tests.console.support.pages import cell, counts, errors, fact, numbers, states, text_of
+from tests.console.support.pages import cell, counts, errors, fact, numbers, select, states, text_of
 from tests.console.support.previews import apply, effect, problem, values
 from tests.console.support.small_disk import MIB, SmallDisk
 from tests.support.members.clusters import running_cluster
@@ -121,6 +121,19 @@ def test_prefix_is_restored_as_of_a_time(
     apply(as_admin, preview)
     assert values(prefix) == {b"lost": b"1", b"changed": b"1"}
     assert "backup of" in AuditRow.objects.filter(action="compare keys").first().target
+
+
+def test_end_of_a_period_can_be_typed_back(backups, cluster, as_admin, store, prefix) -> None:
+    store.put(prefix + b"key", b"1")
+    restorable_time(backups, cluster)
+    backups.stop()
+    store.put(prefix + b"key", b"2")
+    end = backup_state(cluster).spans[0].end
+    wait_until(lambda: now() > end + timedelta(seconds=1), SECONDS_MAX, "the next second")
+    [shown] = select(as_admin.get(PAGE), "td[data-label=To]")
+    preview = restore(as_admin, prefix, shown.get_text())
+    assert effect(preview) == "Change 1 key"
+    assert "after the changes made in that second" in preview.text
 
 
 def test_invalid_time_and_damaged_backup_change_nothing(
