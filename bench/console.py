@@ -1,7 +1,8 @@
 """`python -m bench.console`: the console's processor time for many keys, and for large values.
 
 It starts a member and the console, writes the keys, and sends the requests that a browser sends.
-The exit status is 1 if an action takes longer than its limit.
+The exit status is 1 if an action takes longer than its limit, or if a list of changes is too short
+or lacks a description.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ def report_keys(kind: str, directory: Path, keys: int, repeats: int) -> bool:
 
 def report_documents(kind: str, directory: Path, forms: list[str], sizes: list[str]) -> bool:
     """Print the costs with large values, and return whether all are within the limit."""
-    is_quick = True
+    is_acceptable = True
     with (
         running_cluster(kind, directory / kind, 1, has_tls=False) as cluster,
         connect(cluster.members[0]) as client,
@@ -130,12 +131,12 @@ def report_documents(kind: str, directory: Path, forms: list[str], sizes: list[s
     ):
         list(documents.measure(client, console, "json", documents.Size(200, 2)))  # loads templates
         for size, form in product(sizes, forms):
-            print(f"\n| {kind}, {form}, {size} | processor time |\n|---|---:|")
-            for action, seconds in documents.measure(client, console, form, documents.SIZES[size]):
-                print(f"| {action} | {seconds:.2f} s |", flush=True)
-                if seconds > documents.LIMIT_SECONDS and documents.is_limited(action):
-                    is_quick = False
-    return is_quick
+            print(f"\n| {kind}, {form}, {size} | processor time | rows | without a description |")
+            print("|---|---:|---:|---:|")
+            for one in documents.measure(client, console, form, documents.SIZES[size]):
+                print(f"| {one.action} | {one.seconds:.2f} s | {one.rows} | {one.undescribed} |")
+                is_acceptable &= one.is_acceptable(documents.SIZES[size])
+    return is_acceptable
 
 
 def main(argv: list[str]) -> int:

@@ -9,6 +9,7 @@ import base64
 import gzip
 import io
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -32,6 +33,13 @@ IMPORTED_BYTES_MAX = 10_000_000
 COMPARISON = "compare two versions"
 IN_A_JOB = " in a job"
 """Ends the name of an action whose time includes a background job."""
+LISTS_OF_CHANGES = ("revision", "History tab", "History", "Watch")
+DESCRIBED_BYTES_MAX = 48_000
+ROWS_MIN = 10
+"""With values of up to DESCRIBED_BYTES_MAX, a list of changes must describe all of its rows, and
+have at least this many."""
+ROW = re.compile(r'class="(?:moment|change|version-value)"|-row" data-revision=| data-key>')
+UNDESCRIBED = re.compile(r'data-state="not-(?:compared|previewed)"')
 PANEL = {"title": "panel NUMBER", "gridPos": {"x": 6, "y": 0, "w": 6, "h": 4}}
 TARGET = {"key": "job", "expr": "rate(http_NUMBER[5m])"}
 """The harmless field `key` looks like a part of a secret's name."""
@@ -48,8 +56,23 @@ class Size:
 SIZES = {"48kB": Size(48_000, 100), "1.4MB": Size(1_400_000, 20)}
 
 
-def is_limited(action: str) -> bool:
-    return action != COMPARISON and not action.endswith(IN_A_JOB)
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The console's CPU time for an action. Its page has `rows` changes or keys, and `undescribed`
+    of them are only a link."""
+
+    action: str
+    seconds: float
+    rows: int
+    undescribed: int
+
+    def is_acceptable(self, size: Size) -> bool:
+        is_timed = self.action != COMPARISON and not self.action.endswith(IN_A_JOB)
+        if is_timed and self.seconds > LIMIT_SECONDS:
+            return False
+        if self.action not in LISTS_OF_CHANGES or size.size_bytes > DESCRIBED_BYTES_MAX:
+            return True
+        return not self.undescribed and self.rows >= min(ROWS_MIN, size.count)
 
 
 def _panels(panel: str, size_bytes: int) -> list[str]:
@@ -133,15 +156,19 @@ def _actions(
         yield f"{name}: compute", start
 
 
-def measure(
-    client: Client, console: ServeProcess, form: str, size: Size
-) -> Iterator[tuple[str, float]]:
-    """Yield each action with the console's CPU time in seconds."""
+def measure(client: Client, console: ServeProcess, form: str, size: Size) -> Iterator[Result]:
     stat = Path(f"/proc/{console.console_pid()}/stat")
+    page = ""
+
+    def result(action: str, before: float) -> Result:
+        seconds = cpu_seconds(stat) - before
+        return Result(action, seconds, len(ROW.findall(page)), len(UNDESCRIBED.findall(page)))
+
     with AdminSession(console) as admin:
 
         def send(path: str, fields: dict[str, Any] | None = None, files: Any = None) -> str:
             """Send one request, and return the path that it redirects to, if any."""
+            nonlocal page
             response = admin.request(
                 "GET" if fields is None else "POST",
                 f"{console.base}/c/local{path}",
@@ -154,6 +181,7 @@ def measure(
             location = response.headers.get("Location", "")
             if response.status_code >= 400 or "/login" in location:
                 raise RuntimeError(f"{path} has the status {response.status_code}")
+            page = response.text
             return location.removeprefix("/c/local")
 
         for name, action in _actions(client, send, form, size):
@@ -167,8 +195,8 @@ def measure(
                     time.sleep(POLL_SECONDS)
                 path = preview
                 name += IN_A_JOB
-            yield name, cpu_seconds(stat) - before
+            yield result(name, before)
             if path:
                 before = cpu_seconds(stat)
                 send(path)
-                yield f"{name.partition(':')[0]}: preview", cpu_seconds(stat) - before
+                yield result(f"{name.partition(':')[0]}: preview", before)

@@ -9,7 +9,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from console.cluster_api import conversion
@@ -94,6 +94,20 @@ class EventBatch:
     @property
     def has_rows(self) -> bool:
         return bool(self.events or self.left_out.events or self.gaps)
+
+    def split(self, revision: int) -> tuple[EventBatch, EventBatch]:
+        """Return a batch with the events before `revision`, and a batch with the others. Only the
+        second has the `total`."""
+        earlier = tuple(event for event in self.events if event.revision < revision)
+        later = self.events[len(earlier) :]
+        reached = tuple(
+            (keys, next((event.revision for event in later if event.key in keys), following))
+            for keys, following in self.reached
+        )
+        return (
+            replace(self, events=earlier, total=EventCounts(), reached=reached),
+            replace(self, events=later, left_out=EventCounts(), gaps=()),
+        )
 
 
 class Feed:

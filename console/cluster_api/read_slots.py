@@ -17,7 +17,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from console.cluster_api.errors import Busy
-from kvserver.admin.values import work
 
 SLOTS = 3
 WAIT_SECONDS = 20.0
@@ -81,9 +80,8 @@ class _ReadSlot(threading.local):
         self._held = slots
 
     def count(self, size_bytes: int) -> None:
-        """Note that values have been read. That is work, so it may exceed an applied budget."""
+        """Note that values have been read."""
         self._read_bytes += size_bytes
-        work.spend(work.UNPACK * size_bytes)
 
     def release(self) -> None:
         read_bytes = self._read_bytes

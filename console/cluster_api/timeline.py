@@ -17,7 +17,7 @@ from console.cluster_api.events import BYTES_MAX
 from console.domain.history.counts import ChangeCount
 from console.domain.history.timeline import EVENT_BYTES, TimelineEntry, entries_of
 from console.domain.records import Event, Key
-from console.domain.values.page_budget import may_fit
+from console.domain.values.page_budget import COMPARED_BYTES_MAX
 from kvserver.admin.history.changes import Window, WindowTooLarge, replay_backwards
 from kvserver.client.key_ranges import KeyRange
 
@@ -102,9 +102,11 @@ def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[Time
     return start, list(reversed(kept))
 
 
-def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[TimelineEntry]:
+def with_previous(
+    reader: Reader, entries: list[TimelineEntry], has_large: bool
+) -> Iterator[TimelineEntry]:
     """Yield the entries, with the key's previous version added to the events that need it for
-    display.
+    display. `has_large` includes a revision's only put even if it is too large for a list.
 
     Windows are replayed without previous versions, because etcd can take minutes to send them. Most
     previous versions are found in older entries. Missing versions are read from the cluster as the
@@ -113,13 +115,15 @@ def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[Time
     missing = [
         event
         for entry in entries
-        for event in _needing_previous(entry)
+        for event in _needing_previous(entry, has_large)
         if (event.revision, event.key) not in previous
     ]
     for entry in entries:
         while missing and missing[0].revision == entry.revision:
-            events = missing[:KEYS_PER_READ]
-            del missing[:KEYS_PER_READ]
+            largest_bytes = max(event.size_bytes for event in missing[:KEYS_PER_READ])
+            count = KEYS_PER_READ if largest_bytes <= COMPARED_BYTES_MAX else 1
+            events = missing[:count]
+            del missing[:count]
             with suppress(Compacted):
                 for event, key in zip(events, reader.keys_before(events), strict=True):
                     previous[event.revision, event.key] = key
@@ -142,10 +146,12 @@ def _previous_versions(entries: list[TimelineEntry]) -> dict[tuple[int, bytes], 
     return previous
 
 
-def _needing_previous(entry: TimelineEntry) -> list[Event]:
+def _needing_previous(entry: TimelineEntry, has_large: bool) -> list[Event]:
     """Return the events whose previous version must be looked up. Only `entry.sample`, the first
     events of the revision, is considered."""
     if entry.verb == "deleted":
         return entry.sample[:1]
     puts = [event for event in entry.sample if event.kind == "put"]
-    return [event for event in puts if may_fit(event.size_bytes)]
+    if has_large and entry.is_one_key:
+        return puts
+    return [event for event in puts if event.size_bytes <= COMPARED_BYTES_MAX]

@@ -14,11 +14,12 @@ from django import forms
 from django.http import HttpRequest
 
 from console.domain.byte_text import show
-from console.domain.history.changes import changed_fields, is_unchanged, lines_of
+from console.domain.history.changes import LEFT_OUT, changed_fields, compared_lines, is_unchanged
 from console.domain.history.key_filter import KeyFilter
 from console.domain.history.timeline import TimelineEntry
 from console.web.forms import CodeInput, Form, KeyField, KeysField
 from console.web.key_urls import Pairs, pairs_url
+from console.web.long_work import without_limit
 
 MAIN_INPUT = {"type": "search", "placeholder": "All keys", "data-hotkey": "/"}
 """The attributes of the first input of a filter."""
@@ -44,11 +45,15 @@ class ChangeFilter(KeyFilter):
 
     def changes_only_hidden_fields(self, entry: TimelineEntry) -> bool:
         """Whether fields are hidden and the entry changes nothing else, in a single key. The masked
-        values are compared, so the filter can't be used to guess the content of a secret."""
+        values are compared, so the filter can't be used to guess the content of a secret.
+
+        Values of any size are compared, so this raises `Busy` like `without_limit`."""
         if not self.hidden_fields or not entry.is_one_key:
             return False
-        [event] = entry.sample
-        fields = set(changed_fields(lines_of(event)))
+        [(event, lines)] = entry.described
+        if lines == [LEFT_OUT] and event.prev and event.prev.value and event.now:
+            lines = without_limit(compared_lines, event.prev.value, event.now.value or b"")
+        fields = set(changed_fields(lines))
         return fields.issubset(self.hidden_fields) if fields else is_unchanged(event)
 
     @property

@@ -1,4 +1,4 @@
-"""Lets a page about a single value or comparison exceed its budget, without stalling others."""
+"""Lets a page about a single value or comparison exceed the size limit, without stalling others."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from console.cluster_api.read_slots import read_slot
-from console.domain.values.page_budget import within_budget
+from console.domain.values.page_budget import COMPARED_BYTES_MAX, if_small, timed
 
 SWITCH_SECONDS = 0.0005
 
@@ -17,13 +17,14 @@ T = TypeVar("T")
 
 
 def without_limit(function: Callable[..., T], *arguments: object) -> T:
-    """Call a function that has no side effects. If it needs more than the page's budget, call it
-    again when no other view does such work. Raises `Busy` if that wait takes too long."""
-    results = within_budget(lambda: [function(*arguments)])  # the function may return None
+    """Call a function that has no side effects. If its values are large, call it when no other
+    view does such work. Raises `Busy` if that wait takes too long."""
+    # The list tells a result of None from a refusal.
+    results = if_small(lambda *given: [function(*given)], *arguments, bytes_max=COMPARED_BYTES_MAX)
     if results:
         return results[0]
     read_slot.exchange_for_long_work()
-    with _sharing_the_interpreter():
+    with _sharing_the_interpreter(), timed():
         return function(*arguments)
 
 

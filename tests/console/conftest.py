@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -102,6 +103,18 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Increase the console's timeouts, so that pages don't time out on a slow machine."""
     for bound in TIMEOUTS:
         monkeypatch.setattr(f"console.{bound}", CALL_SECONDS_MAX)
+
+
+@pytest.fixture(autouse=True)
+def stopped_cpu_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the length of a page from depending on the speed of the test machine."""
+    monkeypatch.setattr("console.domain.values.page_budget.thread_time", lambda: 0.0)
+
+
+@pytest.fixture
+def slow_cpu(stopped_cpu_clock: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the first value of each page use up the page's time."""
+    monkeypatch.setattr("console.domain.values.page_budget.thread_time", itertools.count().__next__)
 
 
 @pytest.fixture(autouse=True)

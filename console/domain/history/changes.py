@@ -6,11 +6,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from console.domain.records import Event
-from console.domain.values.diff import DIFFERENCES_SHOWN, ROW_WORK, Diff, compare_bytes
+from console.domain.values.diff import DIFFERENCES_SHOWN, Diff, compare_if_small
 from console.domain.values.masking import masked_pair
-from console.domain.values.page_budget import may_fit, within_budget
+from console.domain.values.page_budget import COMPARED_BYTES_MAX, count_lines, if_small, timed
 from console.domain.values.value_summary import Summary, summary_of
-from kvserver.admin.values import work
 from kvserver.admin.values.change_summary import summarize
 from kvserver.admin.values.value_diff import Difference
 
@@ -29,7 +28,7 @@ class Line:
     - `remark`: a note such as "Same value";
     - `preview`: a summary of the whole value;
     - `omitted`: the number of further differences;
-    - `is_left_out`: a link to the comparison, for which the page's budget didn't suffice."""
+    - `is_left_out`: a link to the comparison, because a value is too large for a list."""
 
     difference: Difference | None = None
     remark: str = ""
@@ -51,24 +50,23 @@ def lines_of(event: Event) -> list[Line]:
     before = event.prev.value if event.prev else None
     if before == value:
         return [Line(remark="Same value")]
-    if event.kind == "put" and not may_fit(len(value)):  # the old value may not have been read
-        return [LEFT_OUT]
+    if event.kind == "put" and len(value) > COMPARED_BYTES_MAX:
+        return [LEFT_OUT]  # the old value may not have been read
     if before:
-        lines = within_budget(_compared_lines, before, value)
+        lines = if_small(compared_lines, before, value, bytes_max=COMPARED_BYTES_MAX)
         if lines != []:
             return lines or [LEFT_OUT]
-    preview = summary_of(value)
+    with timed():
+        preview = summary_of(value, limit=if_small)
     return [LEFT_OUT if preview.is_left_out else Line(preview=preview)]
 
 
-def _compared_lines(before: bytes, after: bytes) -> list[Line]:
+def compared_lines(before: bytes, after: bytes) -> list[Line]:
     """Describe how two values differ. The result is empty for binary values."""
-    work.spend(ROW_WORK)
     summary = summarize(before, after, masked_pair)
     if summary.is_formatting:
         return [Line(remark="Only the formatting changed")]
     differences = summary.differences
-    work.spend(ROW_WORK * min(len(differences), DIFFERENCES_SHOWN))
     lines = []
     for difference in differences[:DIFFERENCES_SHOWN]:
         old = difference.old[:KEPT_CHARACTERS_MAX]
@@ -76,6 +74,7 @@ def _compared_lines(before: bytes, after: bytes) -> list[Line]:
         lines.append(Line(replace(difference, old=old, new=new)))
     if more := len(differences) - len(lines):
         lines.append(Line(omitted=more))
+    count_lines(len(lines))
     return lines
 
 
@@ -94,6 +93,6 @@ def is_unchanged(event: Event) -> bool:
 
 
 def describe(event: Event) -> Diff | None:
-    """Return the diff of an event's old and new value, or None if it exceeds the page's budget."""
+    """Return the diff of an event's old and new value, or None if either is too large."""
     before = event.prev.value if event.prev else None
-    return within_budget(compare_bytes, before, event.now.value if event.now else None)
+    return compare_if_small(before, event.now.value if event.now else None)

@@ -6,20 +6,23 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import groupby
 
+from console.domain.history.changes import Line, is_unchanged, lines_of
 from console.domain.records import Event
 from console.domain.transfer.prefixes import common_folder
 
 SAMPLE_EVENTS = 128
 """Enough for all puts of a transaction, with the default of `--max-txn-ops`."""
+DESCRIBED_EVENTS = 5
 DELETIONS_MAX = 500
 EVENT_BYTES = 200
 """The estimated memory use of an event, not counting its values."""
 VERBS = {"create": "created", "put": "changed", "delete": "deleted"}
 
 
-@dataclass(slots=True)
+@dataclass
 class TimelineEntry:
     """What one revision did to the keys from `first` to `last`. `sample` has its first events,
     and `deletions` its first deletions."""
@@ -39,6 +42,13 @@ class TimelineEntry:
             self.sample.append(event)
         if event.is_delete and len(self.deletions) < DELETIONS_MAX:
             self.deletions.append(event)
+
+    @cached_property
+    def described(self) -> list[tuple[Event, list[Line]]]:
+        """The first events that changed something, each with its description. If the revision only
+        wrote the same values again, those events are described instead."""
+        changed = [event for event in self.sample if not is_unchanged(event)]
+        return [(event, lines_of(event)) for event in (changed or self.sample)[:DESCRIBED_EVENTS]]
 
     @property
     def is_one_key(self) -> bool:

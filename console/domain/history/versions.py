@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from console.domain.history.changes import Line, changed_fields, lines_of
 from console.domain.records import Event, Key
+from console.domain.values.page_budget import until_spent
 
 BAR_WIDTH = 1000
 COMPACTED_WIDTH = 120
@@ -50,10 +51,11 @@ class Version:
 
 def versions(page: KeyVersions, current: Key | None, compacted: int) -> list[Version]:
     """Return the rows for a page of a key's changes, newest first. `current` is the key as it is
-    now, or None if it doesn't exist. `compacted` is the cluster's compact revision."""
+    now, or None if it doesn't exist. `compacted` is the cluster's compact revision. If the
+    page's time is used up, the oldest changes get no rows."""
     rows: list[Version] = []
     revisions = [*(event.revision for event in page.events), page.next_revision]
-    for event, older in zip(page.events, revisions[1:], strict=True):
+    for event, older in until_spent(zip(page.events, revisions[1:], strict=True)):
         state = "deleted" if event.is_delete else "old"
         if current and current.mod_revision == event.revision:
             state = "current"

@@ -23,18 +23,15 @@ from pygments.formatters import HtmlFormatter
 from pygments.lexers import JsonLexer
 
 from console.domain.values.masking import masked
-from console.domain.values.page_budget import within_budget
 from console.domain.values.protobuf_text import is_message, message_text
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, try_decompress
 from kvserver.admin.kubernetes_objects.objects import decode as decode_object
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.values import message_pack, work
+from kvserver.admin.values import message_pack
 from kvserver.admin.values.change_summary import readable_object
 from kvserver.admin.values.encodings import GZIP_MAGIC, from_base64, from_gzip
-from kvserver.admin.values.secret_masks import counted_yaml
 from kvserver.admin.values.value_check import (
-    YAML_FIELD_WORK,
     YamlReader,
     content_format,
     is_json,
@@ -42,10 +39,6 @@ from kvserver.admin.values.value_check import (
 )
 from kvserver.limits import INFLATED_BYTES_MAX
 
-HIGHLIGHT_WORK = 0.6
-"""The work of highlighting one character."""
-FORMATTING_WORK = 1.0
-"""The work of formatting one name or value of JSON."""
 SHOWN_BYTES_MAX = 512 * 1024
 HEX_BYTES_MAX = 64 * 1024
 YAML_BYTES_MAX = 64 * 1024
@@ -191,8 +184,6 @@ _json_escape_table = _EscapeTable(lambda char: json.dumps(char)[1:-1])
 def json_text(value: bytes) -> str:
     """Format valid JSON as pages show it, up to about SHOWN_BYTES_MAX. Raises RecursionError if it
     is nested too deeply."""
-    work.spend(work.SCAN * len(value))
-    work.spend_on_fields(value[:SHOWN_BYTES_MAX].decode(errors="replace"), FORMATTING_WORK)
     # Numbers keep their digits: parsed as text and written back, never through a float.
     tree = json.loads(
         value, parse_float=_JsonNumber, parse_int=_JsonNumber, object_pairs_hook=_JsonObject
@@ -208,11 +199,10 @@ def decode_json(value: bytes) -> Decoded:
     stored = value.decode(errors="backslashreplace")
     if len(text) > SHOWN_BYTES_MAX:
         return replace(_cut_text(text, len(value)), unescaped=stored)
-    return Decoded(text, stored, len(value), len(value), within_budget(_json_html, text))
+    return Decoded(text, stored, len(value), len(value), _json_html(text))
 
 
 def _json_html(text: str) -> str:
-    work.spend(HIGHLIGHT_WORK * len(text))
     return _collapse_managed_fields(highlight(text, JsonLexer(), HtmlFormatter(nowrap=True)))
 
 
@@ -283,7 +273,6 @@ def _cut_text(text: str, size: int) -> Decoded:
 
 def decode_hex(value: bytes) -> Decoded:
     head = value[:HEX_BYTES_MAX]
-    work.spend(work.MATCH * len(head))
     dump = "\n".join(_hex_line(at, head[at : at + 16]) for at in range(0, len(head), 16))
     return Decoded(dump, dump, len(head), len(value))
 
@@ -317,7 +306,6 @@ def _highlighted_yaml(text: str, size: int) -> Decoded:
 def _yaml_html(text: str) -> Iterator[str]:
     """Yield HTML in which keys and quoted strings are highlighted. It uses the YAML scanner,
     because Pygments takes a minute for some values."""
-    work.spend_on_fields(text, YAML_FIELD_WORK)
     at = 0
     is_key = False
     for token in yaml.scan(text, Loader=YamlReader):
@@ -343,7 +331,6 @@ def decode_protobuf(value: bytes) -> Decoded:
 def is_kubernetes(value: bytes) -> bool:
     if not value.startswith(MAGIC):
         return False
-    work.spend(work.MATCH * len(value))
     try:
         return bool(decode_object(value))
     except ObjectError:
@@ -354,7 +341,7 @@ def decode_kubernetes(value: bytes) -> Decoded:
     """Show a Kubernetes object like `kubectl get -o yaml`. The text values of a Secret are shown
     under `stringData`; its binary values stay in base64. Raises ObjectError if the value can't be
     decoded."""
-    text = counted_yaml(readable_object(value))
+    text = to_yaml(readable_object(value))
     if len(text) > YAML_BYTES_MAX:
         return _cut_text(text, len(value))
     return _highlighted_yaml(text, len(value))

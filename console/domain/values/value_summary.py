@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from console.domain.byte_text import show
 from console.domain.values.masking import masked_start
-from console.domain.values.page_budget import within_budget
+from console.domain.values.page_budget import VALUE_BYTES_MAX, Limit, within_budget
 from kvserver.admin.kubernetes_objects.compression import FRAME_MAGIC
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
-from kvserver.admin.values import work
 from kvserver.admin.values.value_check import apparent_format, content_format
 
 PREVIEW_BYTES = 160
@@ -44,42 +42,34 @@ class Summary:
     """The format of the content, such as JSON."""
     has_trailing_space: bool = False
     is_left_out: bool = False
-    """Whether the page's budget didn't suffice to show anything of the value."""
+    """Whether the page's limits allowed nothing of the value to be shown."""
 
 
 LEFT_OUT = Summary("Not previewed", is_left_out=True)
 
 
-def summary_of(value: bytes, key: bytes = b"") -> Summary:
+def summary_of(value: bytes, key: bytes = b"", limit: Limit = within_budget) -> Summary:
     """Describe a value in one line, with secrets masked. An extension of `key`, such as .yaml,
     helps to name the format."""
     if value.startswith(FRAME_MAGIC):
-        plain = within_budget(_decompressed, value)
+        plain = limit(try_decompress, value)
         if plain is None:
             return LEFT_OUT
         value = plain
     if value.startswith(MAGIC):
-        return Summary(within_budget(_object_text, value) or "Kubernetes object")
+        return Summary(limit(_object_text, value) or "Kubernetes object")
     for signature, name in SIGNATURES:
         if value.startswith(signature):
             return Summary(name)
-    start, has_more = masked_start(value, PREVIEW_BYTES)
+    start, has_more = masked_start(value, PREVIEW_BYTES, limit)
     if has_more and not start:
         return LEFT_OUT
     is_padded = not has_more and start.rstrip(b"\r\n").endswith((b" ", b"\t"))
     return Summary(_one_line(start, has_more), _label(key, value), is_padded)
 
 
-def _decompressed(value: bytes) -> bytes:
-    work.spend(work.SCAN * len(value))
-    plain = try_decompress(value)
-    work.spend(work.UNPACK * len(plain))
-    return plain
-
-
 def _object_text(value: bytes) -> str:
     """Describe a Kubernetes object; empty if it can't be decoded."""
-    work.spend(work.MATCH * len(value))
     try:
         return _object(decode(value))
     except ObjectError:
@@ -87,9 +77,11 @@ def _object_text(value: bytes) -> str:
 
 
 def _label(key: bytes, value: bytes) -> str:
-    found = within_budget(partial(content_format, yaml_bytes_max=YAML_BYTES_MAX), value)
-    if found is None:
-        return apparent_format(value[:SCANNED_BYTES].decode(errors="replace")).upper()
+    if len(value) > VALUE_BYTES_MAX:  # too large to be parsed as JSON
+        value = value[: 2 * YAML_BYTES_MAX]
+        if apparent_format(value.decode(errors="replace")):
+            return "JSON"
+    found = content_format(value, yaml_bytes_max=YAML_BYTES_MAX)
     if found:
         return found.upper()
     if BINARY.search(value, 0, SCANNED_BYTES):

@@ -28,6 +28,7 @@ from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan
 from console.domain.transfer.prefixes import common_folder
 from console.domain.values.diff import compare_bytes
+from console.domain.values.page_budget import until_spent
 from console.jobs.transfer.plan import PlanFacts
 from console.models import Job
 from console.monitoring.authors import Change
@@ -36,7 +37,7 @@ from console.pages.history.older import OlderSearch, query_pairs
 from console.pages.history.timeline import filter_context
 from console.pages.transfer.views_preview import open_preview
 from console.web.access import ConsoleRequest, allow
-from console.web.change_rows import PAGE_ROWS_MAX, Row, unknown_authors
+from console.web.change_rows import PAGE_ROWS_MAX, Row, fill_page, unknown_authors
 from console.web.errors import attempt, plain, sentence
 from console.web.key_urls import number_of, page_url, pairs_url
 from console.web.layout import page_context
@@ -84,7 +85,10 @@ def backup_history(request: ConsoleRequest) -> HttpResponse:
     shown = [entry for revision in found.revisions for entry in revision.entries[:SAMPLE_EVENTS]]
     versions = backup_changes.read_versions(timeline.log, shown, is_list=True)
     rows = [_row(request, timeline, revision, versions) for revision in found.revisions]
-    rows = [row for row in rows if not form.change_filter.changes_only_hidden_fields(row.entry)]
+    entries, next_revision = fill_page((row.entry for row in rows), form.change_filter)
+    shown_revisions = {entry.revision for entry in entries}
+    rows = [row for row in rows if row.entry.revision in shown_revisions]
+    found.unread = next_revision or found.unread
     context = {
         "timeline": timeline,
         "only_key": form.cleaned_data["key"],
@@ -230,7 +234,9 @@ def backup_revision(request: ConsoleRequest) -> HttpResponse:
         timeline, revision = _requested_revision(request)
         entries = revision.entries[start : start + SAMPLE_EVENTS]
         versions = backup_changes.read_versions(timeline.log, entries, is_list=False)
-        changes = [_compared(request, entry, versions, len(entries)) for entry in entries]
+        changes = [
+            _compared(request, entry, versions, len(entries)) for entry in until_spent(entries)
+        ]
     row = _row(request, timeline, revision, versions)
     context = page_context("history", f"Revision {revision.number} in the backup") | {
         "row": row,
@@ -238,8 +244,8 @@ def backup_revision(request: ConsoleRequest) -> HttpResponse:
         "problems": timeline.log.problems,
         "unknown_authors": unknown_authors([row]),
     }
-    if start + len(entries) < len(revision.entries):
-        pairs = [*query_pairs(request, "older"), ("older", str(start + len(entries)))]
+    if start + len(changes) < len(revision.entries):
+        pairs = [*query_pairs(request, "older"), ("older", str(start + len(changes)))]
         context["next_url"] = pairs_url(request.path, pairs)
     return render(request, "history/backup_revision.html", context)
 

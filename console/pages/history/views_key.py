@@ -9,9 +9,10 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.domain.byte_text import show
-from console.domain.history.versions import Version, versions, window
+from console.domain.history.versions import KeyVersions, Version, versions, window
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
+from console.domain.values.page_budget import page_scope
 from console.monitoring.authors import changes_of
 from console.monitoring.unknown_authors import by_reason, explained
 from console.pages.history.backup_link import backup_url
@@ -38,8 +39,8 @@ def key_history(request: ConsoleRequest) -> HttpResponse:
     page = key_tab_context(request, name, "history")
     operation = f"Reading the history of the key {show(name)}"
     with attempt(operation, **page):
-        # The comparison comes first, so that it has the whole budget, and waits with few values.
-        comparison = _comparison(request, name, *revisions) if all(revisions) else None
+        with page_scope():  # the comparison comes first, so that it waits with few values
+            comparison = _comparison(request, name, *revisions) if all(revisions) else None
         context = _history(request, name)
         if comparison:
             context["comparison"] = comparison
@@ -62,12 +63,20 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     recent_start = request.reader.recent_start(newest, compacted)
     start = max(start, replay_from(request, recent_start, newest, until))
     page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)
+    rows = versions(page, current, compacted)
+    if len(rows) < len(page.events):
+        page = KeyVersions(page.events[: len(rows)], next_revision=rows[-1].older)
     changes, reasons = explained(request.cluster, changes_of(request.cluster, page.events))
+    # A version from an earlier page stays selectable: the compared one, or else the current one.
+    compared = number_of(request.GET.get("b", ""))
+    newer = [compared, current.mod_revision if current else 0]
     context: dict[str, Any] = {
+        "newer": next((revision for revision in newer if revision > until), 0),
+        "compared": compared,
         "found": current,
         "newest": newest,
         "position": position,
-        "rows": versions(page, current, compacted),
+        "rows": rows,
         "filter_url": filter_url(page_url(request.cluster, "history"), [("key", show(name))]),
         "next_revision": page.next_revision,
         "changes": changes,

@@ -21,11 +21,12 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import Event
 from console.domain.roles import Role
 from console.domain.values.diff import Diff
+from console.domain.values.page_budget import until_spent
 from console.monitoring.authors import AuthorFilter, changes_of
 from console.monitoring.sampler import sampler
 from console.pages.history.backup_link import backup_url
 from console.pages.history.forms import HistoryForm
-from console.pages.history.older import older_search, wants_older_history
+from console.pages.history.older import older_search, query_pairs, wants_older_history
 from console.pages.history.timeline import (
     FIRST_WRITE_REVISION,
     Search,
@@ -36,6 +37,7 @@ from console.pages.history.timeline import (
 from console.web.access import ConsoleRequest, allow
 from console.web.change_rows import rows_of, unknown_authors, with_reasons
 from console.web.errors import attempt, cluster_error, plain
+from console.web.key_urls import number_of, pairs_url
 from console.web.layout import page_context
 
 DELETED_KEYS_MAX = 500
@@ -165,7 +167,7 @@ def _deleted_keys_context(request: ConsoleRequest, form: HistoryForm) -> dict[st
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """An event and its diff. `diff` is None if the page's budget didn't suffice."""
+    """An event and its diff. `diff` is None if a value is too large."""
 
     event: Event
     diff: Diff | None
@@ -173,7 +175,7 @@ class Change:
 
 @allow(Role.VIEWER, own_ranges=True)
 def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
-    """Show all changes of one revision."""
+    """Show the changes of one revision, from the position in the URL parameter `start` on."""
     page: dict[str, Any] = {
         **page_context("history", f"Revision {revision}"),
         "revision": revision,
@@ -202,7 +204,7 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         "unknown_authors": unknown_authors(rows),
         "backup_url": backup_url(request, revision, []) if revision <= compacted else "",
         "window": window(compacted, newest, (revision,)),
-        "changes": _with_diffs(replayed.events) if replayed else [],
+        **_changes_context(request, replayed.events if replayed else ()),
         "history": replayed,
         "is_future": revision > newest,
         "is_compacted": revision <= compacted,
@@ -217,5 +219,11 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
     return render(request, "history/revision.html", context, status=status)
 
 
-def _with_diffs(events: tuple[Event, ...]) -> list[Change]:
-    return [Change(event, describe(event)) for event in sorted(events, key=is_unchanged)]
+def _changes_context(request: ConsoleRequest, events: tuple[Event, ...]) -> dict[str, Any]:
+    """Return the changes that fit on the page, and the link to the others."""
+    start = min(number_of(request.GET.get("start", "")), max(0, len(events) - 1))
+    listed = sorted(events, key=is_unchanged)[start:]
+    changes = [Change(event, describe(event)) for event in until_spent(listed)]
+    following = [*query_pairs(request, "start"), ("start", str(start + len(changes)))]
+    has_more = len(changes) < len(listed)
+    return {"changes": changes, "next_url": pairs_url(request.path, following) if has_more else ""}

@@ -6,29 +6,31 @@ from typing import Any
 
 from console.cluster_api import Reader
 from console.domain.records import Key
-from console.domain.values.diff import compare_bytes
-from console.domain.values.page_budget import may_fit, within_budget
+from console.domain.values.diff import compare_bytes, compare_if_small
+from console.domain.values.page_budget import COMPARED_BYTES_MAX, is_spent
 from console.jobs.transfer.plan import Row
 from console.web.long_work import without_limit
 
 
 def listed_rows(reader: Reader, rows: list[Row]) -> list[dict[str, Any]]:
     """Return the template context of each row. A row has no `diff` if there is nothing to compare,
-    or if it `is_left_out` because the page's budget didn't suffice."""
+    or if it `is_left_out` because a value is too large or the page's time is used up."""
     changes = [row.difference.change for row in rows]
-    compared = [one.key for one in changes if one.value is not None and may_fit(len(one.value))]
+    compared = [
+        one.key for one in changes if one.value is not None and len(one.value) <= COMPARED_BYTES_MAX
+    ]
     current = dict(zip(compared, reader.keys_at(compared, 0), strict=True))
     others = [Key(one.key, None, 0, 0, 0, 0) for one in changes if one.key not in current]
     current |= {key.key: key for key in reader.with_leases(others, 0) if key.mod_revision}
-    contexts = []
+    contexts: list[dict[str, Any]] = []
     for row, change in zip(rows, changes, strict=True):
         now = current.get(change.key)
         context = _row_context(row, now)
         moves_to_unused_name = row.difference.origin is not None and now is None
         if change.value is not None and not moves_to_unused_name:
-            if change.key in compared:
+            if change.key in compared and not is_spent(len(contexts)):
                 before = now.value if now else None
-                context["diff"] = within_budget(compare_bytes, before, change.value)
+                context["diff"] = compare_if_small(before, change.value)
             context["is_left_out"] = not context.get("diff")
         contexts.append(context)
     return contexts

@@ -193,12 +193,13 @@ class WatchConsumer(LiveConsumer):
         self._dropped = (min(revisions), max(revisions))
         return dropped_html(self.cluster, scope, *self._dropped)
 
-    def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> str:
-        """Render new rows. If a secret in them is masked, add a bar that offers to show it."""
+    def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> tuple[str, int]:
+        """Render new rows. If a secret in them is masked, add a bar that offers to show it. Also
+        return the first revision that is left for the next message, or 0."""
         with masking.request_scope(), page_scope():
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
-            html, rows, dropped = rows_html(self.cluster, scope, batch, self._live_from)
+            html, rows, dropped, rest = rows_html(self.cluster, scope, batch, self._live_from)
             self._late_authors.add(rows)
             if batch.left_out.events:
                 dropped += [batch.left_out.first, batch.left_out.last]
@@ -206,7 +207,7 @@ class WatchConsumer(LiveConsumer):
                 html += self._dropped_html(scope, dropped)
             if masking.current().has_masked:
                 html += reveal_html(self.cluster, scope)
-            return html
+            return html, rest
 
     async def _corrected_authors(self) -> list[str]:
         if not self._late_authors.is_due:
@@ -223,6 +224,7 @@ class WatchConsumer(LiveConsumer):
         sent: dict[str, str] = {}
         sent_at = time.monotonic()
         rate = _EventRate()
+        backlog: EventBatch | None = None
         connection = self.cluster.changed_at, self.cluster.credentials
         while True:
             if (self.cluster.changed_at, self.cluster.credentials) != connection:
@@ -232,9 +234,8 @@ class WatchConsumer(LiveConsumer):
             fragments = []
             pause_seconds = TICK_SECONDS
             if not self._is_paused:
-                batch = feed.take()
-                pause_seconds += SECONDS_PER_EVENT * min(len(batch.events), ROWS_MAX)
-                position = position_after(position, batch)
+                batch = backlog or feed.take()
+                backlog = None
                 if batch.has_rows:
                     if scope.change_filter.author:
                         # An event can arrive just before its author is recorded.
@@ -242,14 +243,20 @@ class WatchConsumer(LiveConsumer):
                     # Rendering runs in a thread, so that other sockets aren't delayed.
                     render = database_sync_to_async(self._rows_html, thread_sensitive=False)
                     try:
-                        fragments.append(await render(request, scope, batch))
+                        html, next_revision = await render(request, scope, batch)
                     except ClusterError:  # the browser gets these events after its reconnect
                         await self.close(CLOSE_NO_AUTHORS)
                         return
+                    fragments.append(html)
+                    if next_revision:
+                        batch, backlog = batch.split(next_revision)
+                pause_seconds += SECONDS_PER_EVENT * min(len(batch.events), ROWS_MAX)
+                position = position_after(position, batch)
             fragments += await self._corrected_authors()
+            waiting = feed.waiting + (len(backlog.events) if backlog else 0)
             counts = Counts(
                 rate.update(feed.arrived),
-                feed.waiting if self._is_paused else 0,
+                waiting if self._is_paused else 0,
                 feed.kept_max,
                 feed.filtered_out,
                 self._is_paused,

@@ -19,6 +19,7 @@ from django.template.loader import render_to_string
 from django.urls import reverse
 
 from console.cluster_api.feed import Connection, EventBatch, Feed
+from console.cluster_api.read_slots import read_slot
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.history.timeline import entries_of
@@ -28,7 +29,7 @@ from console.models import Cluster
 from console.monitoring.authors import AuthorFilter
 from console.pages.watch.scope import Scope, label
 from console.web.change_filter import filter_url
-from console.web.change_rows import Row, rows_of
+from console.web.change_rows import Row, fill_page, rows_of
 from console.web.key_urls import page_url, pairs_url
 from kvserver.client.key_ranges import prefix_range
 
@@ -96,9 +97,10 @@ def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
 
 def rows_html(
     cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int
-) -> tuple[str, list[Row], list[int]]:
+) -> tuple[str, list[Row], list[int], int]:
     """Render a batch of watch events as HTML rows for the top of the event list. Also return those
-    rows, and the revisions whose rows didn't fit in the message.
+    rows, the revisions whose rows didn't fit in the message, and the revision with which the next
+    message must continue because this one's time is used up, or 0.
 
     `live_from` is the first revision written after the watch began. Events from that revision on
     show the time at which they arrived, unless their exact time is known.
@@ -107,7 +109,8 @@ def rows_html(
     change_filter = scope.change_filter
     by_author = AuthorFilter(cluster, change_filter.author)
     entries = by_author.select(list(entries_of(batch.events)))
-    entries = [entry for entry in entries if not change_filter.changes_only_hidden_fields(entry)]
+    with read_slot.view_scope():  # the filter may need the slot for long work
+        entries, next_revision = fill_page(entries, change_filter, lambda page, following: False)
     newest_first = entries[::-1]
     rows = rows_of(cluster, newest_first[:ROWS_MAX])
     rows = [_with_arrival(row, batch, live_from) for row in rows]
@@ -121,7 +124,8 @@ def rows_html(
     while True:
         html = render_to_string("watch/_rows.html", context | {"rows": rows[:count]})
         if len(html.encode()) <= ROWS_HTML_BYTES_MAX or not count:
-            return html, rows[:count], [entry.revision for entry in newest_first[count:]]
+            dropped = [entry.revision for entry in newest_first[count:]]
+            return html, rows[:count], dropped, next_revision
         count //= 2
 
 

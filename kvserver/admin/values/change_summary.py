@@ -14,7 +14,7 @@ from typing import Any
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
-from kvserver.admin.values import message_pack, work
+from kvserver.admin.values import message_pack
 from kvserver.admin.values.encodings import from_gzip
 from kvserver.admin.values.secret_masks import SecretValue, masked_pair
 from kvserver.admin.values.value_check import is_text
@@ -74,7 +74,6 @@ def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
 def readable_object(value: bytes) -> dict[str, Any]:
     """Decode a Kubernetes object, and move the text values of a Secret to `stringData`. Raises
     `ObjectError` if the value can't be decoded."""
-    work.spend(work.MATCH * len(value))
     content = decode(value)
     if content.get("kind") == "Secret":
         for name, encoded in list((content.get("data") or {}).items()):
@@ -94,7 +93,6 @@ def _changed_sections(before: bytes, after: bytes) -> tuple[bytes, bytes]:
         isinstance(value, SecretValue) or not value.startswith(MAGIC) for value in (before, after)
     ):
         return before, after
-    work.spend(work.MATCH * (len(before) + len(after)))
     try:
         old = decode(before)
         new = decode(after)

@@ -7,7 +7,7 @@ import gzip
 import io
 import zlib
 
-from kvserver.admin.values import work
+from kvserver.admin.values.size_limit import count_unpacked
 from kvserver.limits import INFLATED_BYTES_MAX
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -30,18 +30,14 @@ def read_gzip(value: bytes, bytes_max: int) -> tuple[bytes, bool]:
     if not value.startswith(GZIP_MAGIC):
         return b"", False
     content = bytearray()
-    counted = 0
     is_intact = True
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(value)) as file:
             while piece := file.read1(min(BLOCK_BYTES, bytes_max - len(content))):
                 content += piece
-                if len(content) - counted >= BLOCK_BYTES:  # the size isn't known before
-                    work.spend(work.UNPACK * (len(content) - counted))
-                    counted = len(content)
     except (OSError, EOFError, zlib.error):
         is_intact = False
-    work.spend(work.UNPACK * (len(content) - counted))
+    count_unpacked(value, len(content))
     return bytes(content), is_intact
 
 

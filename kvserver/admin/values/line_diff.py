@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from kvserver.admin.values import work
-
 EDITS_MAX = 500
 COMPARISONS_MAX = 5_000_000
 """The limit on line comparisons. Beyond it, the differing region becomes one large change."""
@@ -78,7 +76,6 @@ def _line_changes(old: Sequence[str], new: Sequence[str]) -> Iterator[Edit]:
     shared = set(old) & set(new)
     old_indexes = [index for index, line in enumerate(old) if line in shared]
     new_indexes = [index for index, line in enumerate(new) if line in shared]
-    work.spend(work.MATCH * (len(old) + len(new) - len(old_indexes) - len(new_indexes)))
     edits = changes([old[index] for index in old_indexes], [new[index] for index in new_indexes])
     for edit in reversed(edits):
         del old_indexes[edit.old_from : edit.old_to]
@@ -94,7 +91,6 @@ def _line_changes(old: Sequence[str], new: Sequence[str]) -> Iterator[Edit]:
 
 def changes(old: Sequence[str], new: Sequence[str]) -> list[Edit]:
     """Return the edits that turn `old` into `new`, in order. Adjacent edits are combined."""
-    work.spend(work.MATCH * (len(old) + len(new)))
     head, tail = equal_ends(old, new)
     # Numbers are compared faster than long lines.
     numbers: dict[str, int] = {}
@@ -158,7 +154,6 @@ def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
     comparisons = 0
     for edits in range(min(len(old) + len(new), EDITS_MAX) + 1):
         next_furthest: dict[int, int] = {}
-        earlier_comparisons = comparisons
         for k in range(-edits, edits + 1, 2):
             if k == -edits or (k != edits and furthest[k - 1] < furthest[k + 1]):
                 x = furthest[k + 1]
@@ -175,7 +170,6 @@ def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
             comparisons += x - start
             if comparisons > COMPARISONS_MAX:
                 return None
-        work.spend(edits + (comparisons - earlier_comparisons) / 8)
         search_trace.append(next_furthest)
         furthest = next_furthest
     return None

@@ -7,8 +7,6 @@ from typing import Any
 
 import msgpack
 
-from kvserver.admin.values import work
-
 PACKED_BYTES_MAX = 512 * 1024
 CONTAINER_TYPES = frozenset([*range(0x81, 0x90), *range(0x91, 0xA0), *range(0xDC, 0xE0)])
 """The first bytes of maps and arrays. Other types would match too many values by accident."""
@@ -19,7 +17,6 @@ def to_json(value: bytes) -> bytes | None:
     larger than PACKED_BYTES_MAX."""
     if not value or value[0] not in CONTAINER_TYPES or len(value) > PACKED_BYTES_MAX:
         return None
-    work.spend(work.MATCH * len(value))
     try:
         # Check with `skip` that the data is complete, because `unpackb` allocates each array at its
         # declared size, which may be huge.

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 import yaml
 
-from kvserver.admin.values import secret_names, work
+from kvserver.admin.values import secret_names
 from kvserver.admin.values.secret_names import COLLECTION, WEAK_WORDS
 from kvserver.admin.values.value_check import (
     BYTE_ORDER_MARK,
@@ -24,10 +24,6 @@ from kvserver.admin.values.value_check import (
     begins_like_json,
 )
 
-JSON_FIELD_WORK = 3.5
-YAML_PARSING_WORK = 4
-YAML_MASKING_WORK = 5
-"""The work for each name or value."""
 _JSON = json.JSONDecoder(parse_int=str, strict=False)
 _JSON_TOKEN = re.compile(r'"(?>(?:[^"\\]++|\\.)*)"|[][{}]|[^][{}\s,:"\ufeff]+')
 _JSON_START = re.compile(r"[^\s\ufeff]")
@@ -76,7 +72,6 @@ def read_document(text: str) -> Document | None:
     is_json = begins_like_json(text) and _is_json(text)
     try:
         if is_json:
-            work.spend_on_fields(text, JSON_FIELD_WORK)
             roots = _json_nodes(_JSON_TOKEN.finditer(text), scalars)
         else:
             roots = _yaml_nodes(text, scalars)
@@ -93,7 +88,6 @@ def read_document(text: str) -> Document | None:
 
 def _is_json(text: str) -> bool:
     """Whether the text consists of JSON documents, such as one in each line."""
-    work.spend(work.SCAN * len(text))
     end = 0
     try:
         while start := _JSON_START.search(text, end):
@@ -126,31 +120,30 @@ def _json_nodes(tokens: Iterator[re.Match[str]], scalars: list[Scalar]) -> list[
 
 def _yaml_nodes(text: str, scalars: list[Scalar]) -> list[Node]:
     """Return the root of each document."""
-    work.spend_on_fields(text, YAML_PARSING_WORK)
     if text.startswith(BYTE_ORDER_MARK):
         text = f"\n{text[1:]}"  # the parser wouldn't count the mark in its offsets
     anchors: dict[str | None, Node] = {}
     parents: list[list[Node]] = [[]]
-    for event in yaml.parse(text, YamlReader):
-        if isinstance(event, yaml.CollectionEndEvent):
+    for event in iter(YamlReader(text).get_event, None):
+        kind = type(event)
+        if kind is yaml.MappingEndEvent or kind is yaml.SequenceEndEvent:
             parents.pop()
-        elif isinstance(event, yaml.CollectionStartEvent):
-            collection = Mapping() if isinstance(event, yaml.MappingStartEvent) else []
+        elif kind is yaml.MappingStartEvent or kind is yaml.SequenceStartEvent:
+            collection = Mapping() if kind is yaml.MappingStartEvent else []
             anchors[event.anchor] = collection
             parents[-1].append(collection)
             parents.append(collection)
             if len(parents) > YAML_DEPTH_MAX:
                 raise ValueError("nested too deeply")
-        elif isinstance(event, yaml.AliasEvent) and event.anchor in anchors:
+        elif kind is yaml.AliasEvent and event.anchor in anchors:
             parents[-1].append(anchors[event.anchor])
-        elif isinstance(event, yaml.NodeEvent):
+        elif kind is yaml.ScalarEvent or kind is yaml.AliasEvent:
             scalar = _yaml_scalar(event, text)
             if len(parents) == 1 and scalar.value and not scalars:
                 raise ValueError("plain text")
             anchors[event.anchor] = scalar
             scalars.append(scalar)
             parents[-1].append(scalar)
-    work.spend_on_fields(text, YAML_MASKING_WORK)
     return parents[0]
 
 

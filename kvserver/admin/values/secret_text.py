@@ -12,14 +12,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from kvserver.admin.values import secret_names, work
+from kvserver.admin.values import secret_names
 from kvserver.admin.values.secret_names import COLLECTION, WEAK_WORDS, WORD
 
 Span = tuple[int, int]
 """The start and the end of a secret in a text."""
 
-NAME_WORK = 12
-"""The work of finding the value after one name."""
 LINE_START_BYTES_MAX = 300
 """How far the start of a name's line is searched for."""
 DIRECTIVES_MAX = 50
@@ -151,7 +149,6 @@ def find_secrets(text: bytes) -> list[Span]:
 def _named_values(text: bytes) -> Iterator[Span]:
     position = 0
     while match := _NAME.search(text, position):
-        work.spend(NAME_WORK)
         position = match.start() + 1
         for start, end in _values_after(text, match):
             yield start, end
@@ -324,7 +321,6 @@ def _element_content(
 def _section_values(text: bytes, position: int) -> Iterator[Span]:
     """Yield the values of an INI section or TOML table, up to the next header."""
     while (line := _SECTION_LINE.search(text, position)) and not line["header"]:
-        work.spend(NAME_WORK)
         position = line.end() + 1
         for start, end in _value(text, line.end(), COLLECTION):
             yield start, end
@@ -346,7 +342,6 @@ def _secret_data(text: bytes) -> Iterator[Span]:
         position = max(position, text.rfind(b"\n---", position, kind.start()))
         end = text.find(b"\n---\n", kind.end()) + 1 or len(text)
         while data := _SECRET_DATA.search(text, position, end):
-            work.spend(NAME_WORK)
             position = data.end()
             for start, position in _value(text, data.end(), COLLECTION):
                 yield start, position
@@ -363,7 +358,6 @@ def _anchored_values(text: bytes, secrets: list[Span]) -> Iterator[Span]:
     while anchors and pending:
         for alias in _ALIAS.finditer(text, *pending.pop()):
             for position in anchors.pop(alias["name"], ()):
-                work.spend(NAME_WORK)
                 for start, end in _value(text, position, COLLECTION):
                     bytes_left -= end - start
                     if bytes_left < 0:  # the values overlap, so their ends are unclear

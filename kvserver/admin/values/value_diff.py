@@ -13,12 +13,11 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NoReturn, TypeAlias
+from typing import NoReturn
 
-from kvserver.admin.values import work
 from kvserver.admin.values.line_diff import Edit, changes, equal_ends
 from kvserver.admin.values.value_check import BYTE_ORDER_MARK, begins_like_json
-from kvserver.admin.values.value_fields import ANCHOR, Field, Scalar, parse_fields
+from kvserver.admin.values.value_fields import ANCHOR, COMMENT, Tree, parse_fields
 
 WHOLE_CHARACTERS_MAX = 60
 """If a field's string is longer than this, only its changed words are reported."""
@@ -27,8 +26,6 @@ JOINED_WORDS_MAX = 2
 """Changes with at most this many words or spaces between them are reported as one."""
 LABEL_CHARACTERS_MAX = 100
 PATH_CHARACTERS_MAX = 300
-JSON_FIELD_WORK = 1.5
-DIFFERENCE_WORK = 15
 BOOKKEEPING = (
     "metadata.managedFields",
     'metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]',
@@ -44,11 +41,7 @@ WORD = re.compile(r"•+#\d+|[\w.-]+|\s+|.")
 """Splits text into the words that are compared. A numbered mask (secret_masks.py) is one word."""
 PLAIN_NAME = re.compile(r"[\w-]+")
 PLAIN_LABEL = re.compile(r"(?!\d+\Z)[\w./:@-]+")
-COMMENT = re.compile(r"(?<!•)#.*")
 
-Tree: TypeAlias = "dict[str, Tree] | list[Tree] | str | bytes | bool | None"
-"""A number or another scalar that isn't a string is kept as it was written. It is `bytes`, so that
-it differs from every string."""
 MISSING = b""
 
 
@@ -107,10 +100,8 @@ def differences(before: str, after: str) -> list[Difference]:
 def _parse(text: str) -> tuple[Tree, str]:
     """Return the tree and the comments of a document. Raises the errors of `parse_fields`."""
     if not begins_like_json(text):
-        fields = parse_fields(text)
-        return _tree(fields), _comments(text, fields)
+        return parse_fields(text)
     # Without comments, no positions are needed, so the much faster standard parser suffices.
-    work.spend_on_fields(text, JSON_FIELD_WORK)
     return _JSON.decode(text.removeprefix(BYTE_ORDER_MARK)), ""
 
 
@@ -143,35 +134,6 @@ def _remainder(text: str, tree: Tree) -> list[str] | None:
     return names + [remark.strip() for remark in COMMENT.findall(text) + anchored]
 
 
-def _comments(text: str, fields: Field) -> str:
-    """Return the comments of a document, one per line. A `#` inside a scalar starts no comment."""
-    if "#" not in text:
-        return ""
-    comments: list[str] = []
-    at = 0
-    for start, end in sorted(_spans(fields)):
-        comments += COMMENT.findall(text, at, start)
-        at = max(at, end)
-    return "\n".join(comment.strip() for comment in comments + COMMENT.findall(text, at))
-
-
-def _spans(field: Field) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each name and scalar."""
-    if isinstance(field, Scalar):
-        yield field.start, field.end
-        return
-    for item in [*field, *field.values()] if isinstance(field, dict) else field:
-        yield from _spans(item)
-
-
-def _tree(field: Field) -> Tree:
-    if isinstance(field, dict):
-        return {name.value: _tree(item) for name, item in field.items()}
-    if isinstance(field, list):
-        return [_tree(item) for item in field]
-    return field.value if field.is_string else field.value.encode()
-
-
 def _text(tree: Tree) -> str:
     """A tree on one line, like JSON; empty for a missing field."""
     if isinstance(tree, dict):
@@ -198,7 +160,6 @@ def _changed_fields(path: str, old: Tree, new: Tree) -> Iterator[Difference]:
     elif isinstance(old, str) and isinstance(new, str) and _is_compared_by_words(old, new):
         yield from _changed_words(path, old, new)
     elif (old_text := _text(old)) != (new_text := _text(new)):
-        work.spend(DIFFERENCE_WORK)
         yield Difference(path, old_text, new_text)
 
 
@@ -280,7 +241,6 @@ def _changed_positions(path: str, old: list[Tree], new: list[Tree]) -> Iterator[
     at most one object. Otherwise they are reported as removed and added."""
     old_texts = list(map(_sorted_text, old))
     new_texts = list(map(_sorted_text, new))
-    work.spend(2 * work.MATCH * sum(map(len, old_texts + new_texts)))
     for edit in changes(old_texts, new_texts):
         removed = range(edit.old_from, edit.old_to)
         added = range(edit.new_from, edit.new_to)
@@ -307,7 +267,6 @@ def _sorted_text(tree: Tree) -> str:
 def _changed_words(path: str, before: str, after: str) -> Iterator[Difference]:
     if before == after:
         return
-    work.spend(work.MATCH * (len(before) + len(after)))
     old = WORD.findall(before)
     new = WORD.findall(after)
 

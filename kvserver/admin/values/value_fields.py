@@ -1,85 +1,112 @@
-"""Parses YAML into fields for a comparison, and records the position of each scalar in the text.
+"""Parses YAML into a tree of fields for a comparison, and finds its comments.
 
-A "field" is a mapping, a list or a scalar (a string, number, boolean or null). The positions show
-which parts of the text are comments."""
+The tree is built from the parser's events in one pass. Checking the text and composing PyYAML's
+nodes first takes about five times as long, and a page of History parses many documents."""
 
 from __future__ import annotations
 
 import re
-from typing import NamedTuple, TypeAlias
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, TypeAlias
 
 import yaml
+from yaml import AliasEvent, MappingEndEvent, MappingStartEvent, ScalarEvent, SequenceEndEvent
 
-from kvserver.admin.values import work
-from kvserver.admin.values.value_check import YamlReader, check
+from kvserver.admin.values.value_check import YAML_DEPTH_MAX, YamlReader
 
-YAML_FIELD_WORK = 8
-"""The work of parsing one name or value, and of comparing it afterwards."""
-ANCHOR = re.compile(r"&(?P<name>[\w-]+)\s*")
+ANCHOR = re.compile(r"&[\w-]+\s*")
+COMMENT = re.compile(r"(?<!•)#.*")
+"""Doesn't match the number of a mask, as in `••••••••#2` (secret_masks.py)."""
+STANDARD_TAGS = "tag:yaml.org,"
 
-
-class Scalar(NamedTuple):
-    """A scalar that is written at `text[start:end]`. `value` is the content of a string, or the
-    literal text of another type.
-
-    A YAML alias isn't expanded, because the result can have any size. It becomes the scalar
-    `*name`, with `start` and `end` 0."""
-
-    value: str
-    is_string: bool
-    start: int
-    end: int
+Tree: TypeAlias = "dict[str, Tree] | list[Tree] | str | bytes | bool | None"
+"""A number or another scalar that isn't a string is kept as it was written. It is `bytes`, so that
+it differs from every string. A YAML alias is such a scalar, `*name`, because its expansion can have
+any size."""
 
 
-Field: TypeAlias = "dict[Scalar, Field] | list[Field] | Scalar"
-
-
-def parse_fields(text: str) -> Field:
-    """Parse a mapping or a list. Raises ValueError for other text, repeated names and collections
-    with custom tags. Raises RecursionError if the text is nested too deeply."""
-    documents: list[Field] = []
-    if check("yaml", text) is None:
-        work.spend_on_fields(text, YAML_FIELD_WORK)
-        # Replace a byte order mark, because the parser doesn't count it in the offsets it reports.
-        unmarked = re.sub("^\ufeff", "\n", text)
-        try:
-            documents = [
-                _from_yaml(node, text, set()) for node in yaml.compose_all(unmarked, YamlReader)
-            ]
-        except yaml.YAMLError as error:
-            raise ValueError(error) from None
-    if all(isinstance(document, Scalar) for document in documents):
+def parse_fields(text: str) -> tuple[Tree, str]:
+    """Parse a mapping or a list, and return it with the comments, one per line. Raises ValueError
+    for other text, repeated names, deep nesting and collections with custom tags."""
+    # Replace a byte order mark, because the parser doesn't count it in the offsets it reports.
+    text = re.sub("^\ufeff", "\n", text)
+    try:
+        parser = _Parser(text)
+        documents = list(parser.documents())
+    except yaml.YAMLError as error:
+        raise ValueError(error) from None
+    if not any(isinstance(document, dict | list) for document in documents):
         raise ValueError("the text has no fields")
-    return documents[0] if len(documents) == 1 else documents
+    return documents[0] if len(documents) == 1 else documents, parser.comments()
 
 
-def _from_yaml(node: yaml.Node, text: str, seen: set[yaml.Node]) -> Field:
-    start = node.start_mark.index
-    if node in seen:
-        anchor = ANCHOR.search(text, start)
-        anchor_name = anchor["name"] if anchor else ""
-        return Scalar(f"*{anchor_name}", is_string=False, start=0, end=0)
-    seen.add(node)
-    anchor = ANCHOR.match(text, start)
-    if anchor and isinstance(node, yaml.ScalarNode):
-        start = anchor.end()
-    if not node.tag.startswith("tag:yaml.org,"):
-        if not isinstance(node, yaml.ScalarNode):
+class _Parser:
+    def __init__(self, text: str) -> None:
+        self._text = text
+        reader = YamlReader(text)
+        self._next_event = reader.get_event
+        self._implicit_tag = cache(reader.resolve)
+        self._anchors: set[str] = set()
+        self._has_comments = bool(COMMENT.search(text))
+        self._scalar_spans: list[tuple[int, int]] = []
+
+    def documents(self) -> Iterator[Tree]:
+        for event in iter(self._next_event, None):
+            if isinstance(event, yaml.DocumentStartEvent):
+                self._anchors.clear()
+                yield self._tree(self._next_event(), 1)
+
+    def comments(self) -> str:
+        """Return the comments of the parsed text. A `#` inside a scalar starts no comment."""
+        found: list[str] = []
+        at = 0
+        for start, end in self._scalar_spans:
+            found += COMMENT.findall(self._text, at, start)
+            at = end
+        return "\n".join(comment.strip() for comment in found + COMMENT.findall(self._text, at))
+
+    def _tree(self, event: Any, depth: int) -> Tree:
+        """Parse the node that begins with `event`."""
+        kind = type(event)
+        if event.anchor:
+            if (event.anchor in self._anchors) != (kind is AliasEvent):
+                raise ValueError("an anchor is missing or repeated")
+            self._anchors.add(event.anchor)
+        if kind is ScalarEvent:
+            return self._scalar(event)
+        if kind is AliasEvent:
+            return f"*{event.anchor}".encode()
+        if depth >= YAML_DEPTH_MAX:
+            raise ValueError("the text is nested too deeply")
+        if event.tag and not event.tag.startswith(STANDARD_TAGS):
             raise ValueError("custom YAML tags are not supported")
-        return Scalar(f"{node.tag} {node.value}", False, start, node.end_mark.index)
-    if isinstance(node, yaml.MappingNode):
-        return {
-            _name(_from_yaml(name, text, seen)): _from_yaml(item, text, seen)
-            for name, item in node.value
-        }
-    if isinstance(node, yaml.SequenceNode):
-        return [_from_yaml(item, text, seen) for item in node.value]
-    is_string = node.tag.endswith(":str")
-    value = node.value if is_string or node.value else "null"
-    return Scalar(value, is_string, start, node.end_mark.index)
+        return self._mapping(depth + 1) if kind is MappingStartEvent else self._list(depth + 1)
 
+    def _mapping(self, depth: int) -> dict[str, Tree]:
+        fields: dict[str, Tree] = {}
+        while type(event := self._next_event()) is not MappingEndEvent:
+            name = self._tree(event, depth)
+            if isinstance(name, bytes):
+                name = name.decode()
+            if not isinstance(name, str) or name in fields:
+                raise ValueError("the name of a field must be a scalar, and unique")
+            fields[name] = self._tree(self._next_event(), depth)
+        return fields
 
-def _name(field: Field) -> Scalar:
-    if not isinstance(field, Scalar):
-        raise ValueError("the name of a field must not be a list or a mapping")
-    return field
+    def _list(self, depth: int) -> list[Tree]:
+        items = []
+        while type(event := self._next_event()) is not SequenceEndEvent:
+            items.append(self._tree(event, depth))
+        return items
+
+    def _scalar(self, event: Any) -> str | bytes:
+        if self._has_comments:
+            self._scalar_spans.append((event.start_mark.index, event.end_mark.index))
+        value: str = event.value
+        tag = event.tag
+        if tag is None or tag == "!":
+            tag = self._implicit_tag(yaml.ScalarNode, value, event.implicit)
+        elif not tag.startswith(STANDARD_TAGS):
+            return f"{tag} {value}".encode()
+        return value if tag.endswith(":str") else (value or "null").encode()

@@ -90,7 +90,8 @@ def check_key_history(visitor: Visitor) -> None:
     if key in oldest:
         wanted.append(oldest[key].mod_revision)
     pages = visitor.pages(visitor.open("key/history", key=key))
-    assert [one for page in pages for one in numbers_in(page, ".version-revision")] == wanted
+    listed = "[data-kind] .version-revision"
+    assert [one for page in pages for one in numbers_in(page, listed)] == wanted
 
 
 def check_revision(visitor: Visitor) -> None:

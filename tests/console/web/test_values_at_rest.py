@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 
 from django.core import serializers
 from django.urls import reverse
@@ -46,7 +45,7 @@ def test_import_preview_job_stores_no_values_in_the_console_database(
 ) -> None:
     settings.CONSOLE_DIR = tmp_path
     monkeypatch.setattr(job_runner, "launch", lambda job: job_runner.execute(job.pk))
-    monkeypatch.setattr(views_preview, "KEY_WORK", math.inf)
+    monkeypatch.setattr(views_preview, "REQUEST_KEYS_MAX", 0)
     line = json.dumps({"key": show(prefix), "value": SECRET})
     preview = upload(as_editor, line.encode() + b"\n")
     assert "hunter2" in preview.text

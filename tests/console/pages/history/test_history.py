@@ -162,6 +162,22 @@ def test_key_history_has_pages_that_begin_with_the_newest_version(
     assert revisions(as_viewer.get(link["href"]).text) == written[1::-1]
 
 
+def test_versions_on_different_pages_can_be_compared(as_viewer, store, prefix, monkeypatch) -> None:
+    def compared_on_next_page(page) -> list[str]:
+        earlier = as_viewer.get(select(page, "#earlier-versions")[0]["href"])
+        fields = select(earlier, "#past form :is(input[type=hidden], input[checked])")
+        query = {field["name"]: field["value"] for field in fields}
+        return texts(as_viewer.get("/c/one/key/history", query), "#compare .what-changed")
+
+    monkeypatch.setattr(events, "VERSIONS_MAX", 3)
+    for number in range(5):
+        store.put(prefix, b"%d" % number)
+    page = get(as_viewer, prefix)
+    assert compared_on_next_page(page) == ["1 → 4"]
+    diff_of_version_3 = select(page, ".row-acts a[href$='#compare']")[1]["href"]
+    assert compared_on_next_page(as_viewer.get(diff_of_version_3)) == ["1 → 3"]
+
+
 @pytest.mark.parametrize("changes", [2, 3, 4])
 def test_key_history_ends_with_the_version_kept_by_compaction(
     as_viewer, store, prefix, monkeypatch, changes

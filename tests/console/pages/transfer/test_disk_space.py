@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from django.urls import reverse
 
@@ -40,7 +38,7 @@ def test_repeated_previews_leave_64_mib_free(
 def test_comparison_job_without_space_stops_and_deletes_its_copy_of_the_source(
     as_editor, put, prefix, tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.pages.transfer.views_preview.KEY_WORK", math.inf)
+    monkeypatch.setattr("console.pages.transfer.views_preview.REQUEST_KEYS_MAX", 0)
     for number in range(10):
         put(f"a/{number}", b"v" * MIB)
     SmallDisk(monkeypatch, tmp_path, 80 * MIB)

@@ -18,6 +18,7 @@ from console.models import AuditRow, Job
 from console.pages.transfer import forms, views_preview
 from kvserver.admin.values import key_files
 from kvserver.admin.values.key_files import KeyFileError, encode_entry, read_entries
+from kvserver.admin.values.size_limit import TooLarge
 from tests.console.support.html_forms import form_with
 from tests.console.support.pages import counts, errors, fact, numbers, plain, states, text_of
 from tests.console.support.previews import (
@@ -263,7 +264,11 @@ def test_import_leads_back_to_the_folder_of_its_keys(as_editor, store, put, pref
 
 @pytest.mark.parametrize("data", [b'{"a": 1}', b'{"a": 1}{'], ids=["preview", "error"])
 def test_large_import_leads_back_to_its_form(as_editor, prefix, monkeypatch, data: bytes) -> None:
-    monkeypatch.setattr(views_preview, "within_budget", lambda *_: None)
+
+    def too_large(comparison):
+        raise TooLarge
+
+    monkeypatch.setattr(views_preview, "_limited", too_large)
     page = import_with(as_editor, data, prefix=show(prefix), deletes="on")
     assert Job.objects.get().kind == Job.Kind.COMPARE
     shown = form_with(follow(as_editor, page, "Edit"), "prefix").values()

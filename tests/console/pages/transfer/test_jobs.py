@@ -301,7 +301,7 @@ def test_job_that_skipped_a_key_is_only_partly_done(as_editor, put, page) -> Non
 def test_comparison_is_neither_listed_nor_shown_to_others(
     as_editor, as_admin, put, prefix, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.pages.transfer.views_preview.within_budget", lambda *_: None)
+    monkeypatch.setattr("console.pages.transfer.views_preview.REQUEST_KEYS_MAX", 0)
     put("a")
     assert effect(ask(as_editor, "delete_keys", prefix=prefix)) == "Delete 1 key"
     assert as_admin.get(reverse("key_job", args=["one", Job.objects.get().pk])).status_code == 404

@@ -10,7 +10,6 @@ from django.urls import reverse
 from console.domain.byte_text import show
 from console.domain.transfer.differences import effect as describe
 from console.domain.transfer.prefixes import aligned, common_folder, neighbour
-from console.domain.values.page_budget import PAGE_WORK
 from console.jobs.transfer import plan
 from console.models import AuditRow, Cluster, Job
 from console.pages.transfer import views_preview
@@ -191,7 +190,7 @@ def test_undo_of_a_deletion_keeps_newer_work(as_editor, put, prefix) -> None:
 
 
 def test_large_preview_is_computed_by_a_job(as_editor, put, prefix, monkeypatch) -> None:
-    monkeypatch.setattr(views_preview, "KEY_WORK", PAGE_WORK / 3)
+    monkeypatch.setattr(views_preview, "REQUEST_KEYS_MAX", 3)
     revision = put("a b c d", b"old")
     put("a d")
     page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)

@@ -1,4 +1,4 @@
-"""The count of work, and the shortcuts that save work without showing a secret."""
+"""The limit on decompressed content, and the shortcuts that save work without showing a secret."""
 
 from __future__ import annotations
 
@@ -8,57 +8,32 @@ import json
 
 import pytest
 
-from kvserver.admin.values import work
-from kvserver.admin.values.change_summary import summarize
+from kvserver.admin.values import secret_masks
 from kvserver.admin.values.secret_masks import MASK, harmless_length, masked
+from kvserver.admin.values.size_limit import TooLarge, limited
 from kvserver.admin.values.value_diff import differences
 
-PLENTY = 10**9
 FILLER = [{"key": "job", "n": number} for number in range(300)]
 TEXT_FILLER = b"filler: some more words\n" * 100
-
-
-def work_of(function, *arguments) -> float:
-    budget = work.Budget(PLENTY)
-    with budget.applied():
-        function(*arguments)
-    return PLENTY - budget.left
 
 
 def document(**fields) -> bytes:
     return json.dumps(fields).encode()
 
 
-def test_large_steps_leave_a_reserve_for_small_steps() -> None:
-    budget = work.Budget(10_000)
-    budget.spend(8000)
-    with pytest.raises(work.OverBudget):
-        budget.spend(1500)
-    budget.spend(1000)
-    budget.spend(1000)
-    with pytest.raises(work.OverBudget):
-        budget.spend(1)
+def test_limit_counts_each_compressed_part_of_a_text_once() -> None:
+    parts = [base64.b64encode(gzip.compress(b"%d " % n + TEXT_FILLER[:2000])) for n in range(3)]
+    text = b"first: %b\nsecond: %b\nthird: %b\npassword: x\n" % tuple(parts)
+    with limited(7000):
+        assert MASK in masked(text) and MASK in masked(text)
+    with pytest.raises(TooLarge), limited(5000):
+        masked(text)
+    assert MASK in masked(text)
 
 
-def test_work_is_not_limited_after_the_block_of_a_budget() -> None:
-    with pytest.raises(work.OverBudget), work.Budget(1).applied():
-        masked(document(password="x", more=FILLER))
-    assert MASK in masked(document(password="x", more=FILLER))
-
-
-def test_field_named_key_does_not_cause_parsing() -> None:
-    tagged = document(more=FILLER).replace(b'"key"', b'"tag"')
-    assert work_of(masked, document(more=FILLER)) == work_of(masked, tagged)
-
-
-def test_work_of_an_encoded_value_includes_its_content() -> None:
-    content = document(password="x", more=FILLER)
-    assert work_of(masked, base64.b64encode(gzip.compress(content))) > work_of(masked, content)
-
-
-def test_rewritten_text_is_more_work_than_one_changed_word() -> None:
-    old, new = (b" ".join(b"%b%d" % (side, n) for n in range(200)) for side in (b"a", b"b"))
-    assert work_of(summarize, old, new) > 10 * work_of(summarize, old, old + b"!")
+def test_field_named_key_does_not_cause_parsing(monkeypatch) -> None:
+    monkeypatch.setattr(secret_masks, "read_document", pytest.fail)
+    assert masked(document(more=FILLER)) == document(more=FILLER)
 
 
 @pytest.mark.parametrize(
