@@ -269,7 +269,7 @@ GUIDES = {
     "member": "monitoring#find-out-why-it-is-slow",
     "add_member": "clusters#add-a-member-in-the-console",
     "remove_member": "clusters#remove-a-member-in-the-console",
-    "replace_member": "clusters#replace-a-member-in-the-console",
+    "replace_member": "clusters#replace-a-member",
     "recovery": "recovery#the-quorum-is-lost",
     "maintenance": "maintenance",
     "free_space": "recovery#the-database-is-full",

@@ -1,1 +1,1 @@
-"""Summarizes a cluster's health, and tracks the steps of replacing a member."""
+"""Summarizes a cluster's health, and chooses a connection's endpoints."""

@@ -94,22 +94,6 @@ class StartForm(MemberForm):
         return url
 
 
-class ReplaceForm(UpdateForm):
-    """Describes a member replacement.
-
-    `label` keeps the old member's name, so that the page can still show it after the removal.
-    `added` is the new member's ID. The form doesn't send it again, so a change discards it."""
-
-    member = forms.CharField(
-        label="Member to replace",
-        widget=forms.Select,
-        error_messages={"required": "Choose a member."},
-    )
-    name = NameField(label="Name of the new member")
-    label = forms.CharField(required=False, max_length=200)
-    added = forms.CharField(required=False)
-
-
 def health_of(request: ConsoleRequest) -> Health:
     return sampler.poll(request.cluster).health
 

@@ -12,7 +12,6 @@ pages = [
     path("/members/clients/end", views_clients.end_client, name="end_client"),
     path("/members/start", views.start_member, name="start_member"),
     path("/members/replace", views.replace_member, name="replace_member"),
-    path("/members/replace/live", views.replace_live, name="replace_live"),
     path("/members/add", views_change.add_member, name="add_member"),
     path("/members/promote", views_change.promote_member, name="promote_member"),
     path("/members/update", views_change.update_member, name="update_member"),

@@ -8,12 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
-from urllib.parse import parse_qsl, urlsplit
 
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
 from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import (
@@ -37,8 +35,9 @@ from console.pages.members.managed import (
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.errors import AlreadyDone
 from console.web.forms import Form
-from console.web.key_urls import query_url
+from console.web.key_urls import page_url
 from console.web.layout import page_context
 from kvserver.admin.health.membership_plan import (
     Check,
@@ -90,17 +89,9 @@ def add_member(request: WriteRequest) -> HttpResponse:
     def apply() -> HttpResponse:
         added = membership.add(request.writer, urls, is_learner=not as_voter)
         messages.success(request, f"Member {added.hex_id} was added as a {kind}.")
-        if next_url := forms.next_cluster_page(request):  # the assistant "Replace a member"
-            return redirect(_with_parameters(next_url, added=added.hex_id))
-        start = reverse("start_member", args=[request.cluster.slug])
-        return redirect(query_url(start, member=added.hex_id, name=name))
+        return redirect(page_url(request.cluster, "start_member", member=added.hex_id, name=name))
 
     return page.respond(f"add member as {kind}", f"{name} {' '.join(urls)}".strip(), apply)
-
-
-def _with_parameters(url: str, **parameters: str) -> str:
-    parts = urlsplit(url)
-    return query_url(parts.path, **dict(parse_qsl(parts.query)) | parameters)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -108,6 +99,8 @@ def _with_parameters(url: str, **parameters: str) -> str:
 @forms.with_member
 def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
+    if not member.is_learner:
+        raise AlreadyDone(f"{member.label} is already a voter.", forms.return_url(request))
     page = ChangePage(
         request,
         health,

@@ -133,7 +133,7 @@ def _guess_client_url(peer_url: str, members: Sequence[Member]) -> str:
     """Guess a new member's client URL, from the host of `peer_url` and the other members' scheme.
 
     If another member has the same peer port, its client port is used. Otherwise the client port is
-    the peer port minus one, such as 2379 for 2380."""
+    the peer port minus one, such as 2379 for 2380. An address that a member uses is skipped."""
     address, _, peer_port = peer_url.rpartition(":")
     scheme, _, host = address.partition("://")
     port = str(int(peer_port) - 1) if peer_port.isdecimal() else "2379"
@@ -143,6 +143,8 @@ def _guess_client_url(peer_url: str, members: Sequence[Member]) -> str:
             scheme, _, _ = client_url.partition(":")
             if any(url.endswith(f":{peer_port}") for url in member.peer_urls):
                 _, _, port = client_url.rpartition(":")
+    while not check_urls_unused([f"{scheme}://{host}:{port}"], members).is_met:
+        port = str(int(port) + 1)
     return f"{scheme}://{host}:{port}"
 
 
@@ -204,16 +206,6 @@ def bad_peer_urls(urls: Sequence[str]) -> str:
     return ""
 
 
-def check_new_member(name: str, urls: Sequence[str], members: Sequence[Member]) -> list[Check]:
-    """Check that a member with this name and these peer URLs can run next to `members`."""
-    return [
-        _check_urls_unused(urls, members),
-        check_name(name, members),
-        _check_peer_tls(urls, members),
-        _check_not_loopback(urls, members),
-    ]
-
-
 def check_name(name: str, members: Sequence[Member]) -> Check:
     """Check that no member has the name of a new member, which couldn't start otherwise."""
     is_taken = any(member.is_started and member.name == name for member in members)
@@ -221,7 +213,8 @@ def check_name(name: str, members: Sequence[Member]) -> Check:
     return Check("name-unused", not is_taken, text)
 
 
-def _check_urls_unused(urls: Sequence[str], members: Sequence[Member]) -> Check:
+def check_urls_unused(urls: Sequence[str], members: Sequence[Member]) -> Check:
+    """Check that no member listens on one of `urls`, for peers or for clients."""
     used = []
     for url in urls:
         sockets = _sockets([url])
@@ -294,7 +287,10 @@ def plan_add(
             f"The member {', '.join(member.label for member in waiting)} has been added, but "
             "hasn't started. Start it, correct its addresses on its page, or remove it",
         ),
-        *check_new_member(name, urls, members),
+        check_urls_unused(urls, members),
+        check_name(name, members),
+        _check_peer_tls(urls, members),
+        _check_not_loopback(urls, members),
     ]
     if before.needed <= before.up < before.voters:  # a voter is down (spec/cluster.md §3.6)
         text = "The cluster may reject this while a voter is unavailable: repair or remove it first"
@@ -435,7 +431,22 @@ def plan_update(
     before = quorum_of(health.rows)
     # The member may keep its own peer URLs, but it can't use its client URLs for peers.
     users = [replace(each, peer_urls=()) if each.id == row.member.id else each for each in members]
-    checks = (*_check_leader(health), _check_urls_unused(urls, users))
+    others = quorum_of(other for other in health.rows if other.member.id != row.member.id)
+    is_needed = others.voters > 0 and others.up < before.needed <= before.up
+    checks = (
+        *_check_leader(health),
+        check_urls_unused(urls, users),
+        # Only advice, because this change is how a cluster turns TLS on or off.
+        replace(_check_peer_tls(urls, members), is_required=False),
+        _check_not_loopback(urls, members),
+        Check(
+            "keeps-quorum",
+            not is_needed,
+            f"The quorum needs {row.member.label}: writes can stop if the other members can't "
+            "reach it at the new addresses",
+            is_required=False,
+        ),
+    )
     points = (
         "The other members will connect to these addresses. A wrong address disconnects this "
         "member.",

@@ -1,5 +1,5 @@
 """The members pages in a real browser with three members: a member that fails and returns while the
-overview is open, one that is stopped, and the replacement assistant."""
+overview is open, one that is stopped, and one that is replaced."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
 
 
-def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base: Path) -> None:
+def test_failed_member_is_replaced_from_its_page(tab: Visit, three, base: Path) -> None:
     page = tab.page
     three[2].kill()
     peer = f"http://127.0.0.1:{free_port()}"
@@ -92,18 +92,18 @@ def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base:
     # It may have been the leader: requests are lost until the others have elected another one.
     expect(page.locator("#figures")).to_contain_text(re.compile(r"Leader\s+m[01]\b"))
     tab.open("/c/local")
-    page.get_by_role("link", name="Replace a member").click()
-    page.get_by_label("Member to replace").select_option(label="m2 · down")
-    page.get_by_label("Name of the new member").fill("m3")
-    page.get_by_label(re.compile("^Peer addresses")).fill(peer)
-    page.get_by_role("button", name="Show steps").click()
-    steps = page.locator("#steps")
-    steps.get_by_role("link", name="Remove m2").click()
+    page.get_by_role("link", name="m2", exact=True).click()
+    expect_state(page, "how-to-replace")
+    page.get_by_role("link", name="Remove…").click()
     expect(page.locator(".quorum")).to_contain_text("Failures tolerated")
     page.get_by_label(re.compile("^Reason")).fill("its disk is gone")
     confirm_until_accepted(page, "Remove m2")
-    steps.get_by_role("link", name="Add m3 as a learner").click()
+    page.get_by_role("link", name="Add a member").click()
+    page.get_by_label(re.compile(r"^\s*Name")).fill("m3")
+    page.get_by_label(re.compile(r"^\s*Peer addresses")).fill(peer)
+    expect(page.locator("#preview .object")).to_have_text(peer)
     confirm_until_accepted(page, "Add as a learner")
+    steps = page.locator("#steps")
     shown = steps.locator("pre").first.inner_text()
     flag = re.search(r"--initial-cluster=(\S+)", shown)
     assert flag and "m2=" not in flag[1]
@@ -112,7 +112,7 @@ def test_replacement_assistant_replaces_a_failed_member(tab: Visit, three, base:
     steps.get_by_role("link", name="Promote m3").click()
     until_enabled(page, "Promote m3")
     confirm_until_accepted(page, "Promote m3")
-    expect_state(page, "replaced")
+    expect_state(page, "joined")
     page.get_by_role("main").get_by_role("link", name="Overview").first.click()
     expect_facts(page, voters=3, survives=1)
     expect(page.locator(".membership")).not_to_contain_text("m2")
@@ -134,10 +134,11 @@ def confirm_until_accepted(page: Page, button: str) -> None:
 
     Peer connections count as healthy only a few seconds after they open (spec/cluster.md §3.6).
     """
+    path = urlsplit(page.url).path
     for _ in range(60):
         with page.expect_navigation():
             page.get_by_role("button", name=button).click()
-        if urlsplit(page.url).path.endswith("/members/replace"):
+        if urlsplit(page.url).path != path:
             return
         expect(page.locator("#checks-error")).to_contain_text("etcdserver:")
     raise AssertionError(f"{button} is refused for ever")

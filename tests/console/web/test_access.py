@@ -93,7 +93,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "member": (Role.VIEWER, False),
     "start_member": (Role.VIEWER, False),
     "replace_member": (Role.OPERATOR, False),
-    "replace_live": (Role.OPERATOR, False),
     "add_member": (Role.OPERATOR, True),
     "promote_member": (Role.OPERATOR, True),
     "update_member": (Role.OPERATOR, True),

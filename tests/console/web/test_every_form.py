@@ -126,11 +126,6 @@ CASES = {
         {"name": "m9", "peer_urls": "http://127.0.0.1:1"},
         [("peer_urls", "nowhere")],
     ),
-    "replace_member": Case(
-        "/c/local/members/replace",
-        {"name": "m9", "member": "{member}", "peer_urls": "http://127.0.0.1:1"},
-        [("peer_urls", "nowhere"), ("member", "")],
-    ),
     "new_key": Case(
         "/c/local/keys/new",
         {"key": "/{new}", "value": "two\nlines", "choice": "ttl", "lasts": "10m"},

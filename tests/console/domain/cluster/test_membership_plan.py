@@ -6,9 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from console.domain.cluster.replacement import follow
 from kvserver.admin.health.diagnosis import diagnose
-from kvserver.admin.health.facts import Member, Observation
+from kvserver.admin.health.facts import Observation
 from kvserver.admin.health.membership_plan import (
     Quorum,
     bad_name,
@@ -245,7 +244,7 @@ def test_name_is_rejected_only_if_no_member_can_start_with_it() -> None:
         ("http://h3:2380", False),
     ],
 )
-def test_add_replace_and_update_reject_the_same_used_addresses(url: str, is_used: bool) -> None:
+def test_add_and_update_reject_the_same_used_addresses(url: str, is_used: bool) -> None:
     local = {"peer_urls": ("http://127.0.0.1:2380",), "endpoints": ("http://127.0.0.1:2379",)}
     second = replace(member(2), endpoints=("http://[fd00::2]:2379", "unix://h3:2380", "http://h:x"))
     members = [replace(member(1), **local), second, member(5)]
@@ -253,8 +252,6 @@ def test_add_replace_and_update_reject_the_same_used_addresses(url: str, is_used
     expected = ["urls-unused"] if is_used else []
     assert unmet(plan_add(found, members, [url], as_voter=False)) == expected
     assert unmet(plan_update(found, row(found, 5), members, [url])) == expected
-    checks = follow(found, 5, "m6", [url]).unmet
-    assert [check.name for check in checks if check.is_required] == expected
 
 
 @pytest.mark.parametrize(
@@ -264,24 +261,26 @@ def test_address_of_another_kind_than_the_members_has_only_a_warning(url: str, n
     members = [member(1), member(2)]
     plan = plan_add(health(*members), members, [url], as_voter=False)
     assert plan.is_ready and [check.name for check in plan.unmet] == [name]
+    plan = plan_update(health(*members), row(health(*members), 2), members, [url])
+    assert plan.is_ready and name in [check.name for check in plan.unmet]
 
 
-def test_replacement_may_reuse_only_the_name_and_address_of_the_old_member() -> None:
-    found = health(member(1), member(2), member(3, up=False))
-    assert follow(found, 3, "m3", ["http://h3:2380"]).is_possible
-    assert not follow(found, 3, "m2", ["http://h3:2380"]).is_possible
-
-
-@pytest.mark.parametrize("name", ["m6", "m2"])
-@pytest.mark.parametrize("old", [[], [member(3, up=False)]])
-def test_replacement_does_not_take_an_existing_voter_for_the_new_member(name: str, old) -> None:
-    found = follow(health(member(1), member(2), *old), 3, name, ["http://h2:2380"])
-    assert found.new is None and not found.is_over and not found.is_possible
-
-
-def test_replacement_reports_the_name_with_which_the_added_member_was_started() -> None:
-    found = follow(health(member(1), member(9)), 3, "planned", ["http://h9:2380"], new_id=9)
-    assert found.is_over and found.name == "m9"
+@pytest.mark.parametrize(
+    ("members", "changed", "warnings"),
+    [
+        ([member(1), member(2), member(3, up=False)], 1, ["keeps-quorum"]),
+        ([member(1), member(2), member(3, up=False)], 3, []),
+        ([member(1), member(2), member(3)], 1, []),
+        ([member(1), member(2, learner=True)], 2, []),
+        ([member(1)], 1, []),
+    ],
+)
+def test_change_of_addresses_warns_if_the_quorum_needs_the_member(
+    members, changed, warnings
+) -> None:
+    found = health(*members)
+    plan = plan_update(found, row(found, changed), members, ["http://h9:2380"])
+    assert plan.is_ready and [check.name for check in plan.unmet] == warnings
 
 
 def test_start_flags_for_a_new_member_list_all_members() -> None:
@@ -319,30 +318,10 @@ def test_start_flags_have_a_client_address_like_the_other_members(peer: str, cli
     assert "cert-file" in flags and "peer-cert-file" not in flags
 
 
-def test_promotion_is_offered_only_after_the_learner_has_caught_up() -> None:
-    def reason(index: int) -> str:
-        learner = member(9, learner=True, index=index)
-        return follow(health(member(1), learner), 0, "m9", learner.peer_urls).waits_because
-
-    assert "50 %" in reason(500)
-    assert reason(1000) == ""
-
-
-def test_next_step_of_a_member_replacement_follows_from_the_member_list() -> None:
-    new_urls = ["http://h9:2380"]
-
-    def steps(*members: Member, new_id: int = 0) -> tuple[list[bool], str]:
-        found = follow(health(*members), 3, "m9", new_urls, new_id)
-        following = next((step.name for step in found.steps if step.is_next), "")
-        return [step.is_done for step in found.steps], following
-
-    alive = [member(1), member(2)]
-    assert steps(*alive, member(3, up=False)) == ([False] * 4, "remove")
-    assert steps(*alive) == ([True, False, False, False], "add")
-    added = member(9, started=False, learner=True)
-    assert steps(*alive, added) == ([True, True, False, False], "start")
-    assert steps(*alive, member(9, learner=True)) == ([True, True, True, False], "promote")
-    assert steps(*alive, member(9), new_id=9) == ([True] * 4, "")
+def test_suggested_client_address_is_not_that_of_a_member() -> None:
+    added = replace(member(4, started=False), peer_urls=("http://h1:2381",))
+    flags = start_flags("m4", added.peer_urls, [member(1), added], added)
+    assert flags["advertise-client-urls"] == "http://h1:2382"
 
 
 def test_voter_with_a_stuck_log_cannot_lead_and_is_removed_first() -> None:

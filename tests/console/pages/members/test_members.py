@@ -315,10 +315,19 @@ def test_member_is_added_started_promoted_and_removed(
     response = as_operator.post(page("add_member"), {"name": "m9", "peer_urls": peer})
     assert response.status_code == 302, plain(response.text)
     member_id = ids(three)[peer]
-    start = as_operator.get(response.headers["Location"]).text
-    renamed = as_operator.get(page("start_member", member=member_id, name="m0"))
-    assert errors(renamed) == {"name"} and "--name=m0" not in renamed.text
-    cluster_flag = re.search(r"--initial-cluster=(\S+)", start)
+    assert text_of(as_operator.get(response.headers["Location"]), "h1") == "Start m9"
+    for field, mistake in [
+        ("name", "m0"),
+        ("client_url", three[1].client_url),
+        ("client_url", peer),
+    ]:
+        refused = as_operator.get(page("start_member", member=member_id, **{field: mistake}))
+        assert errors(refused) == {field} and not select(refused, "main pre"), mistake
+    free = f"http://127.0.0.1:{free_port()}"
+    later = as_operator.get(page("start_member", member=member_id, client_url=free))
+    assert text_of(later, "h1") == "Start m9" and "--name=m9" in later.text
+    assert f"--listen-client-urls={free}" in later.text
+    cluster_flag = re.search(r"--initial-cluster=(\S+)", later.text)
     assert cluster_flag and f"m9={peer}" in cluster_flag[1]
     # Not started: nothing else may be added, and it cannot be promoted.
     second = as_operator.post(page("add_member"), {"peer_urls": "http://127.0.0.1:1"})
@@ -343,6 +352,11 @@ def test_member_is_added_started_promoted_and_removed(
             return "4 of 4 healthy" in as_operator.get(page("overview")).text
 
         wait_until(all_are_healthy, SECONDS_MAX, "four healthy voters")
+        back = as_operator.get(promotion, follow=True)
+        assert back.redirect_chain == [(page("overview"), 302)]
+        notice = list(back.context["messages"])[-1]
+        assert (notice.level_tag, str(notice)) == ("info", "m9 is already a voter.")
+        assert as_operator.post(page("promote_member"), {"member": member_id}).status_code == 302
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
             page("update_member"), {"member": member_id, "peer_urls": f"{peer}\n{moved}"}
@@ -427,9 +441,9 @@ def test_invalid_peer_urls_and_member_ids_are_rejected(as_operator, three) -> No
     assert audit() == []
 
 
-def test_add_and_replace_reject_the_same_names_and_addresses(as_operator, three) -> None:
-    correct = {"member": ids(three)["m2"], "name": "m9", "peer_urls": "http://127.0.0.1:1"}
-    assert select(as_operator.get(page("replace_member", **correct)), "#step-remove")
+def test_new_member_needs_a_valid_and_unused_name_and_address(as_operator, three) -> None:
+    correct = {"name": "m9", "peer_urls": "http://127.0.0.1:1"}
+    assert not unmet(as_operator.get(page("add_member", **correct)))
     for field, mistake in [
         ("name", "db,3"),
         ("name", "m0"),
@@ -440,9 +454,6 @@ def test_add_and_replace_reject_the_same_names_and_addresses(as_operator, three)
     ]:
         fields = correct | {field: mistake}
         assert as_operator.post(page("add_member"), fields).status_code == 422, mistake
-        assistant = as_operator.get(page("replace_member", **fields))
-        assert errors(assistant) == {field} and not select(assistant, "#steps"), mistake
-        assert not select(as_operator.get(page("replace_live", **fields)), ".steps"), mistake
     assert audit() == []
 
 
@@ -475,49 +486,7 @@ def test_member_pages_ignore_an_external_next_url(as_operator, three) -> None:
     assert f'href="{page("overview")}" autofocus>Cancel' in shown.text
 
 
-@pytest.mark.usefixtures("settled")
-def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, base: Path) -> None:
-    """Follows the links of the replacement assistant."""
-    leader = leader_name(three)
-    failed = next(s for s in three if s.name != leader)
-    member_id = ids(three)[failed.name]
-    failed.kill()
-    peer = f"http://127.0.0.1:{free_port()}"
-    assistant_url = page("replace_member", member=member_id, name="m8", peer_urls=peer)
-
-    def link(step: str) -> str:
-        [found] = select(as_operator.get(assistant_url), f"#step-{step}")
-        return found["href"]
-
-    def follow(step: str, **fields: str) -> None:
-        nonlocal assistant_url
-        target = link(step)
-        response = post_until_accepted(as_operator, target.partition("?")[0], target, fields)
-        assistant_url = response.headers["Location"]
-        assert "/members/replace?" in assistant_url
-        wait_until_applied(three[:3])
-
-    follow("remove", reason="it is dead")
-    follow("add")
-    assert f"added={ids([s for s in three[:3] if s is not failed])[peer]}" in assistant_url
-    clear_sampler_cache()
-    flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(assistant_url).text)
-    assert flag
-    replacement = join(kind, base / "m8", peer, flag[1])
-    three.append(replacement)  # stopped with the others
-
-    def is_promotable() -> bool:
-        clear_sampler_cache()
-        return bool(select(as_operator.get(assistant_url), "#step-promote"))
-
-    wait_until(is_promotable, SECONDS_MAX, "the learner has started")
-
-    def is_ready() -> bool:
-        clear_sampler_cache()
-        return not unmet(as_operator.get(link("promote")))
-
-    wait_until(is_ready, SECONDS_MAX, "the learner has caught up")
-    follow("promote")
-    clear_sampler_cache()
-    assert "replaced" in states(as_operator.get(assistant_url))
-    assert "m8" in ids([s for s in three[:3] if s is not failed])
+def test_replacement_without_a_managing_tool_opens_the_guide(as_operator) -> None:
+    assert page("replace_member") not in as_operator.get(page("overview")).text
+    response = as_operator.get(page("replace_member"))
+    assert response.headers["Location"] == "/guides/clusters#replace-a-member"
