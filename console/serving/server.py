@@ -45,6 +45,9 @@ class FlowControl:
 
 
 class Request(WebRequest):
+    content: Any
+    """The body: in memory if it is small, otherwise in a temporary file."""
+
     def __init__(self, *args: Any) -> None:
         # Django parses forms. Twisted would do so too, in memory and on the event loop.
         super().__init__(*args, parsePOSTFormSubmission=False)
