@@ -158,7 +158,7 @@ if flag("KEYDECK_BEHIND_PROXY"):
     SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
 
 # The limit for every request body (serving/server.py). A value may have 1.5 MiB by default, and a
-# conflict page posts it more than once. Larger files arrive in pieces (web/uploads.py).
+# form's encoding can enlarge it. Larger files arrive in pieces (web/uploads.py).
 DATA_UPLOAD_MAX_MEMORY_SIZE = 16 * 1024 * 1024
 
 # The limit for an uploaded backup; etcd advises against databases of more than 8 GiB.

@@ -152,7 +152,7 @@ PAGES: dict[str, tuple[str, ...]] = {
     "new_key": ("Creates a key that doesn't exist yet. Enter non-text bytes as \\xNN.",),
     "edit_key": (
         "You see the difference before it is written. If another client changes the key in the "
-        "meantime, nothing is written and both versions are shown.",
+        "meantime, nothing is written and you see that change too.",
     ),
     "key_history": (
         "The versions of the key, newest first. Select two to compare them, or restore one.",

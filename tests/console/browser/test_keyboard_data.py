@@ -165,7 +165,7 @@ def test_edit_conflict_is_resolved_by_keyboard(keys: Keyboard, served_store: Sto
     served_store.put(b"/hand/race", b"theirs\nb\nc\nd\n")
     keys.press("Enter")
     expect_state(page, "changed")
-    keys.to("region", "Theirs", exact=True)
+    keys.to("region", "What they changed", exact=True)
     keys.button("Review merged version")
     expect(page.get_by_role("button", name="Save", exact=True)).to_be_focused()
     keys.press("Enter")
