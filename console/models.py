@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar
 
 from django.conf import settings
@@ -27,9 +28,8 @@ SILENCE_MAX = timedelta(days=31)
 """Longer than any silence that a user can choose. Only a wrong clock makes a silence end later."""
 
 
-def new_uid() -> str:
-    """Return an ID for the audit log. Unlike a name or a primary key, it is never used again."""
-    return secrets.token_hex(8)
+new_uid = partial(secrets.token_hex, 8)
+"""Returns an ID for the audit log. Unlike a name or a primary key, it is never used again."""
 
 
 class AccountManager(BaseUserManager["Account"]):

@@ -1,11 +1,12 @@
 """Gives accounts and connections IDs that their audit rows keep after a removal."""
 
+import secrets
+from functools import partial
 from typing import Any
 
 from django.db import migrations, models
 
-from console.models import new_uid
-
+new_uid = partial(secrets.token_hex, 8)
 NOT_ACCOUNTS = ("", "schedule", "single sign-on", "(command line)")
 """The authors of audit rows that no account has written."""
 
