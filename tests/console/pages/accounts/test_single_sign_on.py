@@ -211,6 +211,13 @@ def test_sso_error_text_without_a_started_sign_in_is_not_shown() -> None:
     assert response.status_code == 401 and "Call 555" not in response.text
 
 
+def test_sso_error_without_a_description_does_not_end_in_a_colon() -> None:
+    browser = Browser()
+    state = dict(parse_qsl(urlsplit(browser.get(reverse("sso_start")).url).query))["state"]
+    response = browser.get(reverse("sso_end"), {"error": "access_denied", "state": state})
+    assert response.context["error"].endswith("failed: access_denied")
+
+
 def test_account_that_is_enabled_again_has_no_sessions() -> None:
     admin, browser = sign_in("ada").client, sign_in("bob").client
     url = reverse("account", args=[Account.objects.get(username="bob").pk])
