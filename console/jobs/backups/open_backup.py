@@ -8,7 +8,6 @@ from functools import partial
 
 from console.cluster_api import snapshots
 from console.cluster_api.saved_snapshots import archive, verified_file
-from console.cluster_api.saved_snapshots import file_of as file_of
 from console.cluster_api.snapshots import BackupEntry
 from console.domain.backups import uploads
 from console.domain.backups.archive import ArchiveError

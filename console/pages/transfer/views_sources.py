@@ -18,6 +18,7 @@ from console.audit_log import note
 from console.cluster_api import ClusterError, Compacted, Reader, continuous_backup, snapshots
 from console.cluster_api.limited_reader import try_limit_to_readable
 from console.cluster_api.personal_credentials import recall
+from console.cluster_api.saved_snapshots import label_of, verified_file
 from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
 from console.domain.paging import EVERYTHING
@@ -25,7 +26,6 @@ from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan
 from console.domain.transfer.prefixes import aligned, common_folder, renamed
-from console.jobs.backups.open_backup import file_of
 from console.jobs.transfer.comparisons import walk
 from console.jobs.transfer.plan import PlanFacts
 from console.models import Cluster, Job
@@ -250,8 +250,8 @@ def _preview_copy(
             reader, prefix, number, is_same_cluster=is_same_cluster
         )
     elif source_kind == "snapshot":
-        keys = snapshots.keys_under(str(file_of(origin, name)), prefix)
-        source_text = f"from the snapshot {name}"
+        keys = snapshots.keys_under(str(verified_file(origin, name)), prefix)
+        source_text = f"from the snapshot {label_of(origin, name)}"
     else:
         moment = _backup_moment(origin, revision)
         keys = continuous_backup.keys_at(moment, prefix)

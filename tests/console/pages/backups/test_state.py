@@ -10,6 +10,7 @@ from django.utils.timezone import now
 
 from console.cluster_api import continuous_backup, snapshot_directory
 from console.domain.alerts import CHECKS_MIN
+from console.domain.byte_text import show
 from console.jobs import runner, scheduler
 from console.jobs.backups import snapshot_job
 from console.models import LOCAL, Alert, ContinuousBackup, Job, Snapshot, SnapshotSchedule
@@ -132,7 +133,7 @@ def test_failed_manual_snapshot_is_not_blamed_on_the_schedule(
     assert "schedule-on" in states(page) and not Alert.objects.exists()
 
 
-@pytest.mark.parametrize("action", ["download", "open"])
+@pytest.mark.parametrize("action", ["restore", "download", "open"])
 def test_using_a_damaged_snapshot_explains_it_and_marks_its_row(
     as_admin, settings, action: str
 ) -> None:
@@ -176,3 +177,26 @@ def test_one_form_saves_both_backups_and_leaves_an_unchanged_one_alone(cluster, 
     as_admin.post(url, form | {"keep_count": "4"})
     assert SnapshotSchedule.objects.get().keep_count == 4
     assert ContinuousBackup.objects.get().changed_at == continuous.changed_at
+
+
+def test_pages_name_a_snapshot_by_its_local_time_and_revision(as_admin, store, prefix) -> None:
+    revision = store.put(prefix, b"1")
+    as_admin.post(reverse("save_snapshot", args=["one"]))
+    store.put(prefix, b"2")
+    row = Snapshot.objects.get()
+    as_admin.cookies["keydeck_zone"] = "Asia/Tokyo"
+    label = f"{row.taken_at + timedelta(hours=9):%Y-%m-%d %H:%M:%S} JST (revision {revision})"
+    browse, restore = (reverse(name, args=["one"]) for name in ("browse_snapshot", "restore_keys"))
+    source = {"source": f"snapshot:{row.name}", "prefix": show(prefix)}
+    for page in (
+        as_admin.get(PAGE),
+        as_admin.post(browse, {"file": row.name}, follow=True),
+        as_admin.get(browse, {"file": row.name}),
+        as_admin.get(
+            reverse("snapshot_key", args=["one"]), {"file": row.name, "key": show(prefix)}
+        ),
+        as_admin.get(reverse("remove_backup", args=["one"]), {"file": row.name}),
+        as_admin.get(restore, source),
+        as_admin.post(restore, source, follow=True),
+    ):
+        assert label in text_of(page, "main") and row.name not in text_of(page, "main")
