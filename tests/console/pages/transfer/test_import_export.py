@@ -254,6 +254,13 @@ def test_export_is_never_put_under_a_second_prefix(as_editor, put, prefix, kind:
         assert listed(page, prefix) == ["prod/a"], fields
 
 
+def test_import_from_a_folder_has_that_folder_as_its_target(as_editor, put, prefix) -> None:
+    put("a")
+    folder = as_editor.get(reverse("keys", args=["one"]), {"prefix": show(prefix)})
+    form = form_with(follow(as_editor, folder, "Import keys"), "prefix")
+    assert form.values()["prefix"] == show(prefix)
+
+
 def test_import_leads_back_to_the_folder_of_its_keys(as_editor, store, put, prefix) -> None:
     put("prod/a/x prod/b/x")
     data = export(as_editor, prefix, "ndjson")
