@@ -236,9 +236,8 @@ def test_search_shows_an_explanation_when_its_revision_is_compacted(
     assert response.status_code == 410
 
 
-@pytest.mark.integration
-def test_search_step_ends_after_few_large_matches() -> None:
-    pairs, needle = {b"%d" % n: b"x" * 2**20 for n in range(10)}, Needle(b"x", in_values=True)
+def test_search_step_ends_when_its_time_for_excerpts_is_used_up(slow_cpu) -> None:
+    pairs, needle = {b"%d" % n: b"x" for n in range(10)}, Needle(b"x", in_values=True)
     with page_scope():
         step = scan(fake_reader(pairs), EVERYTHING, needle, Progress(), ALL)
     assert 0 < len(step.matches) < len(pairs)
