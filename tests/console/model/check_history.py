@@ -99,9 +99,10 @@ def check_revision(visitor: Visitor) -> None:
     if model.compacted == model.newest:
         return
     revision = visitor.rng.randint(model.compacted + 1, model.newest)
-    page = visitor.pages(visitor.open(f"revision/{revision}"))[-1]
+    pages = visitor.pages(visitor.open(f"revision/{revision}"))
+    page = pages[-1]
     wanted = model.changes().get(revision, {})
-    shown = linked_keys([page], "section.change h2 a")
+    shown = linked_keys(pages, "section.change h2 a")
     assert len(set(shown)) == len(shown) and set(shown) <= set(wanted)
     if wanted:
         left_out = sum(numbers_in(page, "[data-incomplete] [data-fact=left-out]"))
