@@ -47,15 +47,7 @@
     }
     const copy = target.closest("[data-copy], [data-copy-text]");
     if (copy) copyFrom(copy);
-    if (target.matches("[data-add-endpoints]")) addEndpoints(target);
   });
-
-  function addEndpoints(button) {
-    const field = button.form.elements.endpoints;
-    field.value = [field.value.trim(), ...button.dataset.addEndpoints.split(" ")].join("\n");
-    field.focus();
-    button.closest(".banner").remove();
-  }
 
   async function copyFrom(button) {
     const source = button.dataset.copy && document.querySelector(button.dataset.copy);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from copy import copy
 from typing import Any, ClassVar
 
@@ -10,10 +11,13 @@ from django.utils.text import slugify
 
 from console.cluster_api import check_endpoint
 from console.domain.byte_text import show
-from console.encryption import encrypt
+from console.domain.names import as_typed
+from console.encryption import SecretLost, decrypt, encrypt
 from console.models import LOCAL, Cluster
 from console.web.forms import CodeInput, Form, PasswordField, SecretTextarea, SettingsForm
-from kvserver.client.tls import is_valid_ca
+from kvserver.admin.endpoint_guard import NOWHERE
+from kvserver.client import ClientConfig
+from kvserver.client.tls import is_valid_ca, tls_context
 
 COLOURS = ("teal", "blue", "violet", "pink", "red", "orange", "green", "grey")
 ENVIRONMENT_COLOURS = {"development": "teal", "staging": "orange", "production": "red"}
@@ -24,7 +28,8 @@ RESERVED_SLUGS = {"new", "live", LOCAL}
 class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
     """The settings of a cluster connection.
 
-    Stored secrets are never rendered, and an empty secret field keeps the stored value.
+    Stored secrets are never rendered, and an empty secret field keeps the stored value. A password
+    belongs to its user and a key to its certificate, so clearing those removes the secret too.
     """
 
     colour = forms.ChoiceField(
@@ -39,9 +44,6 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
         label="Client key (PEM)",
         widget=SecretTextarea(PEM_INPUT),
         help_text="Stored encrypted and never shown again.",
-    )
-    forget_secrets = forms.BooleanField(
-        required=False, label="Remove the stored password and client key"
     )
     is_replaced = forms.BooleanField(required=False, label="The cluster was restored or replaced")
     """Confirms that another cluster now runs at the endpoints. Clears the stored cluster ID."""
@@ -108,7 +110,7 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
     def describe_change(self, name: str, old: str, new: str) -> str:
         if name in ("tls_ca", "tls_certificate"):
             return "replaced" if old and new else "added" if new else "removed"
-        if name in ("forget_secrets", "is_replaced"):
+        if name == "is_replaced":
             return "yes"
         return super().describe_change(name, old, new)
 
@@ -131,7 +133,7 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
     def clean_name(self) -> str:
         """Raise `ValidationError` if the name has invisible or misleading characters. Users must be
         able to type the name, to confirm dangerous actions."""
-        name: str = self.cleaned_data["name"]
+        name = as_typed(self.cleaned_data["name"])
         # `show` escapes invisible characters. It also doubles backslashes, which are allowed.
         if show(name.encode()) != name.replace("\\", "\\\\"):
             raise forms.ValidationError("Remove the invisible characters from this name.")
@@ -151,7 +153,7 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
         if self._password_target_changed(data):
             self.add_error(
                 "etcd_password",
-                "Enter the password again, or remove it. A stored password"
+                "Enter the password again, or clear the user. A stored password"
                 " can't be reused after the endpoints or TLS settings change. If the console"
                 " generated it, first set a new one under Access, or enter another user.",
             )
@@ -159,47 +161,73 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
             self.add_error("etcd_password", "Enter this user's password, or clear the user.")
         if data.get("etcd_password") and data.get("etcd_user") == "":
             self.add_error("etcd_user", "Enter this password's user, or leave the password empty.")
-        if bool(data.get("tls_certificate")) != self._has_tls_key(data):
-            self.add_error(
-                "tls_certificate", "Enter both the client certificate and its private key."
-            )
-        for name in ("tls_ca", "tls_certificate"):
-            if "PRIVATE KEY-----" in data.get(name, ""):
-                self.add_error(name, "Remove the private key: this field isn't stored encrypted.")
-        ca = data.get("tls_ca", "")
-        if ca and ca.split() != self._stored.tls_ca.split() and not is_valid_ca(ca.encode()):
-            self.add_error(
-                "tls_ca",
-                "This isn't a valid PEM certificate. Paste the whole content of the CA's file,"
-                " including the BEGIN CERTIFICATE and END CERTIFICATE lines.",
-            )
+        self._check_client_key(data)
         return data
+
+    def clean_tls_ca(self) -> str:
+        return self._clean_pem("tls_ca")
+
+    def clean_tls_certificate(self) -> str:
+        return self._clean_pem("tls_certificate")
+
+    def _clean_pem(self, name: str) -> str:
+        """Raise `ValidationError` unless the field is empty, unchanged or has certificates."""
+        text: str = self.cleaned_data[name]
+        if "PRIVATE KEY-----" in text:
+            raise forms.ValidationError(
+                "Remove the private key: this field isn't stored encrypted."
+            )
+        if text and self._is_changed(name, text) and not is_valid_ca(text.encode()):
+            raise forms.ValidationError(
+                "This isn't a valid PEM certificate. Paste the whole content of the file,"
+                " including the BEGIN CERTIFICATE and END CERTIFICATE lines."
+            )
+        return text
+
+    def _is_changed(self, name: str, text: str) -> bool:
+        """Ignore white space, because browsers change line endings."""
+        return bool(text.split() != getattr(self._stored, name).split())
+
+    def _check_client_key(self, data: dict[str, Any]) -> None:
+        """Add an error unless a new client certificate or key forms a usable pair."""
+        certificate = data.get("tls_certificate")
+        key = data.get("tls_key")
+        if key and certificate == "":
+            self.add_error("tls_certificate", "Enter this key's certificate, or clear the key.")
+        elif certificate and (key or self._is_changed("tls_certificate", certificate)):
+            try:
+                key = key or decrypt(self._stored.tls_key_encrypted)
+                tls_context(ClientConfig((NOWHERE,), None, certificate.encode(), key.encode()))
+            except (ssl.SSLError, ValueError, SecretLost):
+                self.add_error(
+                    "tls_key",
+                    "Paste the whole content of this certificate's key file, as unencrypted PEM.",
+                )
+
+    def _keeps_password(self, data: dict[str, Any]) -> bool:
+        """Whether the stored password stays in use, because its user does."""
+        is_same_user = data.get("etcd_user") == self._stored.etcd_user != ""
+        is_stored = bool(self._stored.etcd_password_encrypted)
+        return is_stored and is_same_user and not data.get("etcd_password")
 
     def _password_target_changed(self, data: dict[str, Any]) -> bool:
         """Whether the stored password could reach a different server, because an endpoint was added
         or the TLS settings have changed."""
-        if not self._stored.etcd_password_encrypted:
-            return False
-        if data.get("etcd_password") or data.get("forget_secrets"):
+        if not self._keeps_password(data):
             return False
         new_endpoints = set(data.get("endpoints", "").split()) - set(self._stored.endpoint_list)
         if new_endpoints:
             return True
         return any(
-            # Ignore white space, because browsers change line endings.
-            data.get(name, "").split() != getattr(self._stored, name).split()
+            self._is_changed(name, data[name])
             for name in ("tls_ca", "tls_server_name")
+            if name in data
         )
 
     def _lacks_password(self, data: dict[str, Any]) -> bool:
-        """Whether a user was entered, but no password is entered or stored."""
+        """Whether another user was entered without a password."""
         is_new_user = data.get("etcd_user") not in (None, "", self._stored.etcd_user)
-        is_stored = self._stored.etcd_password_encrypted and not data.get("forget_secrets")
-        return is_new_user and not (data.get("etcd_password") or is_stored)
-
-    def _has_tls_key(self, data: dict[str, Any]) -> bool:
-        stored = self.instance.tls_key_encrypted and not data.get("forget_secrets")
-        return bool(data.get("tls_key") or stored)
+        return is_new_user and not data.get("etcd_password")
 
     def save(self, commit: bool = True) -> Cluster:
         cluster = self.unsaved_cluster()
@@ -215,8 +243,10 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
         are_all_endpoints_new = set(cluster.endpoint_list).isdisjoint(self._stored.endpoint_list)
         if are_all_endpoints_new or self.cleaned_data["is_replaced"]:
             cluster.etcd_cluster_id = ""
-        if self.cleaned_data["forget_secrets"]:
-            cluster.etcd_password_encrypted = cluster.tls_key_encrypted = ""
+        if not cluster.etcd_user:
+            cluster.etcd_password_encrypted = ""
+        if not cluster.tls_certificate:
+            cluster.tls_key_encrypted = ""
         if self.cleaned_data["etcd_password"]:
             cluster.etcd_password_encrypted = encrypt(self.cleaned_data["etcd_password"])
         if self.cleaned_data["tls_key"]:

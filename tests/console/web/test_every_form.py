@@ -79,7 +79,7 @@ CASES = {
     "new_cluster": Case("/clusters/new", CONNECTION, CONNECTION_MISTAKES),
     "edit_cluster": Case(
         "/clusters/personal",
-        CONNECTION | {"forget_secrets": "on"},
+        CONNECTION,
         [*CONNECTION_MISTAKES, ("tls_certificate", "without a key")],
     ),
     "etcd_sign_in": Case(
@@ -177,8 +177,9 @@ TESTED_ELSEWHERE = {
 }
 CONFIRMATION_FIELDS = {"confirm", "reason"}
 SETTINGS = ["account", "edit_cluster", "backup_settings"]
-NOT_SETTINGS = {"is_replaced", "forget_secrets"}
+NOT_SETTINGS = {"is_replaced"}
 """Checkboxes that request an action, and so are clear when the form is opened again."""
+CLIENT = Authority().issue_client("ada")
 OTHER_TEXTS = {
     "name": {"name": "renamed"},
     "endpoints": {
@@ -189,8 +190,11 @@ OTHER_TEXTS = {
     "etcd_user": {"etcd_user": "bea", "etcd_password": PASSWORD},
     "etcd_password": {"etcd_password": PASSWORD},
     "tls_ca": {"tls_ca": Authority().certificate.decode().strip(), "etcd_password": PASSWORD},
-    "tls_certificate": {"tls_certificate": "first\nsecond", "tls_key": PASSWORD},
-    "tls_key": {"tls_key": PASSWORD},
+    "tls_certificate": {
+        "tls_certificate": CLIENT.certificate.decode().strip(),
+        "tls_key": CLIENT.key.decode(),
+    },
+    "tls_key": {"tls_key": CLIENT.key.decode()},
     "tls_server_name": {"tls_server_name": "localhost", "etcd_password": PASSWORD},
 }
 """The input that changes each text setting."""
@@ -436,6 +440,6 @@ def test_saved_setting_appears_in_the_form_and_in_the_audit_log(
         expected = "" if is_secret(control) else entered[name]
         assert (shown and shown.replace("\r\n", "\n")) == expected, name
         [detail] = AuditRow.objects.values_list("detail", flat=True)
-        assert PASSWORD not in detail
+        assert PASSWORD not in detail and "PRIVATE KEY" not in detail
         named = {each for each in controls if f"{label_of(form, controls[each])}:" in detail}
         assert named == entered.keys(), detail

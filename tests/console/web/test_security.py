@@ -100,7 +100,7 @@ def test_secrets_of_a_connection_are_encrypted_and_never_shown(
     as_admin.post(url, fields)
     stored.refresh_from_db()
     assert secrets.decrypt(stored.etcd_password_encrypted) == "hunter2hunter2"
-    as_admin.post(url, fields | {"forget_secrets": "on"})
+    as_admin.post(url, fields | {"etcd_user": ""})
     stored.refresh_from_db()
     assert stored.etcd_password_encrypted == ""
     secrets._fernet.cache_clear()

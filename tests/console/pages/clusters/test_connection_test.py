@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
 from console import encryption as secrets
+from console.cluster_api.client_pool import clients
 from console.cluster_api.probe import HINTS
 from console.models import AuditRow, Cluster
+from console.monitoring import sampler
 from console.pages.clusters import views
+from kvserver.client import Client
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.pages import counts, errors, fact, plain, select, states, texts
+from tests.console.support.pages import counts, errors, fact, plain, select, states, text_of, texts
 from tests.support.access.certificates import Authority
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds
@@ -102,7 +107,7 @@ def test_connection_test_names_the_cause_of_a_tls_error(
         ]
         for name in tls:
             text = run_connection_test(as_root, member.client_url, **own | {name: "/a/file.pem"})
-            advice = "a valid PEM certificate" if name == "tls_ca" else "use unencrypted PEM"
+            advice = "unencrypted PEM" if name == "tls_key" else "a valid PEM certificate"
             assert advice in plain(text)
 
         with member.client() as client:
@@ -111,6 +116,52 @@ def test_connection_test_names_the_cause_of_a_tls_error(
             client.enable_auth()
         text = run_connection_test(as_root, member.client_url, **own)
         assert states(text) == ["fails", "unknown-user"]
+
+        monkeypatch.setattr(sampler, "USER_CHECK_SECONDS", 0)
+        fields = {"name": "tls", "environment": "staging", "endpoints": member.client_url}
+        as_root.post(reverse("new_cluster"), fields | trusted | own)
+
+        def verdict() -> str:
+            sampler.sampler.fresh(Cluster.objects.get())
+            return text_of(as_root.get(reverse("clusters")), ".health b")
+
+        assert verdict() == "Unknown etcd user."
+        with Client(replace(client.config, user="root", password="pw")) as root:
+            root.add_user("ada", None)
+        assert verdict() == "Healthy."
+        clients.close()
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_connection_test_passes_a_refusal_only_if_each_person_signs_in(
+    as_root, kind: str, tmp_path, temporary_encryption_key: None
+) -> None:
+    with ExitStack() as stack:
+        urls = []
+        for name in ("one", "two"):
+            (tmp_path / name).mkdir()
+            cluster = running_cluster(kind, tmp_path / name, flags=["--bcrypt-cost=4"])
+            [member] = stack.enter_context(cluster)
+            urls.append(member.client_url)
+            with member.client() as client:
+                client.add_user("limited", "pw")
+                client.add_user("root", name)
+                client.grant_role("root", "root")
+                client.enable_auth()
+        one, both = urls[0], " ".join(urls)
+        root = {"etcd_user": "root", "etcd_password": "one"}
+        personal = {"asks_sign_in": "on"}
+        assert states(run_connection_test(as_root, one, **root)) == ["works"]
+        text = run_connection_test(as_root, one, etcd_user="limited", etcd_password="pw")
+        assert states(text) == ["works", "no-permissions"]
+        assert states(run_connection_test(as_root, one, **personal)) == ["works", "personal"]
+        assert states(run_connection_test(as_root, one)) == ["fails", "needs-user"]
+
+        text = run_connection_test(as_root, one, **root | personal | {"etcd_password": "wrong"})
+        assert states(text) == ["fails"] and not select(text, ".met")
+        for fields in (root, personal):
+            text = run_connection_test(as_root, both, **fields)
+            assert states(text)[:2] == ["fails", "splits"], plain(text)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +240,7 @@ def test_testing_an_edited_connection_does_not_save_the_changes(
         ({"tls_ca": Authority("another").certificate.decode()}, False),
         ({"tls_server_name": "another"}, False),
         ({"endpoints": "http://10.0.0.3:2379", "etcd_password": "typed again"}, True),
-        ({"endpoints": "http://10.0.0.3:2379", "forget_secrets": "on"}, True),
+        ({"endpoints": "http://10.0.0.3:2379", "etcd_user": ""}, True),
     ],
 )
 @pytest.mark.parametrize("button", ["test", "save"])
