@@ -26,7 +26,7 @@ PROCESSOR_SECONDS_MAX = 3.0
 PAGES = (
     "/users",
     "/user?name=user-0",
-    "/user/role?user=user-0&role=auditor",
+    "/user/role?do=grant&user=user-0&role=auditor",
     "/roles",
     "/role?name=auditor",
     "/role/grant?name=auditor&kind=read&shape=prefix&key=/tenants/",

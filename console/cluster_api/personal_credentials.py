@@ -18,7 +18,7 @@ from typing import Any
 from django.contrib.auth import SESSION_KEY
 
 from console.encryption import SecretLost, decrypt, encrypt
-from console.models import Account, Cluster, PersonalCredentials
+from console.models import Account, Cluster, ClusterGrant, PersonalCredentials
 
 
 def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -> None:
@@ -88,12 +88,15 @@ def update_saved(cluster: Cluster, account: Account, credentials: PersonalCreden
 
 
 def detach(cluster: Cluster, user: str) -> None:
-    """Remove the password of an etcd user from the account that it was generated for.
+    """Remove the password of an etcd user from the account that it was generated for."""
+    for grant in grants_with_password(cluster, user):
+        cluster.grants.filter(pk=grant.pk).update(sign_in_encrypted="")
 
-    All grants are searched, because a renamed account no longer has the etcd user's name."""
-    for grant in cluster.grants.exclude(sign_in_encrypted=""):
-        if _saved_user(grant.sign_in_encrypted) == user:
-            cluster.grants.filter(pk=grant.pk).update(sign_in_encrypted="")
+
+def grants_with_password(cluster: Cluster, user: str) -> list[ClusterGrant]:
+    """Search all grants, because a renamed account no longer has the etcd user's name."""
+    saved = cluster.grants.exclude(sign_in_encrypted="")
+    return [grant for grant in saved if _saved_user(grant.sign_in_encrypted) == user]
 
 
 def _saved_user(encrypted: str) -> str | None:

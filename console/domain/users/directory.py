@@ -73,6 +73,11 @@ class EtcdRole:
         held = {each for old in self.permissions if old.span == span for each in old.rights}
         return right if held <= {right} else "readwrite"
 
+    def rights_lost_by(self, new: Permission) -> set[str]:
+        """Return the rights that granting `new` takes away, by replacing a wider permission."""
+        replaced = self.permissions_on(new.key, new.range_end)
+        return {right for old in replaced for right in old.rights} - set(new.rights)
+
     def has_exactly(self, wanted: Permission) -> bool:
         """Whether granting `wanted` would change nothing."""
         return {held for held in self.permissions if held.span == wanted.span} == {wanted}

@@ -22,8 +22,8 @@ from console.pages.users.forms import (
 )
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest
-from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import form_again
+from console.web.confirmation import confirmation_error
+from console.web.errors import AlreadyDone, form_again
 from console.web.forms import Form
 
 
@@ -41,6 +41,10 @@ class Kind:
     def page(self, request: ConsoleRequest, name: str) -> str:
         """Return the URL of the page of the user or role `name`."""
         return access_url(request.cluster, f"etcd_{self.noun}", name=name)
+
+    def already_deleted(self, request: ConsoleRequest, name: str) -> AlreadyDone:
+        notice = f"The {self.noun} {show(name.encode())} doesn't exist."
+        return AlreadyDone(notice, access_url(request.cluster, self.section))
 
 
 USER = Kind("user", "It has no role yet.")
@@ -87,15 +91,13 @@ def delete(
     if is_protected(request, name):
         return root_is_needed(request, kind.page(request, name))
     display_name = show(name.encode())
-    error = ""
-    if request.method == "POST":
-        if is_confirmed(request):
-            with recorded(request, f"delete etcd {kind.noun}", name, command=command) as row:
-                row.detail = detail
-                carry_out()
-            messages.success(request, f"Deleted {kind.noun} {display_name}.")
-            return redirect(kind.section, request.cluster.slug)
-        error = WRONG_NAME
+    error = confirmation_error(request)
+    if request.method == "POST" and not error:
+        with recorded(request, f"delete etcd {kind.noun}", name, command=command) as row:
+            row.detail = detail
+            carry_out()
+        messages.success(request, f"Deleted {kind.noun} {display_name}.")
+        return redirect(kind.section, request.cluster.slug)
     context = users_context(
         request, kind.section, f"Delete {kind.noun}", display_name, "Delete"
     ) | {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import wraps
 from typing import Any
 
@@ -22,7 +23,8 @@ from console.models import Cluster
 from console.monitoring.sampler import sampler
 from console.pages.users.scan import scan_of
 from console.web.access import ConsoleRequest
-from console.web.errors import cluster_error, plain, sentence
+from console.web.confirmation import confirmation_error
+from console.web.errors import plain, sentence
 from console.web.forms import CodeInput, Form, KeyField, ParsedField
 from console.web.key_urls import InvalidInput, bytes_of, page_url
 from console.web.layout import page_context
@@ -72,11 +74,12 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
         except Denied as error:
             return refused(request, error)
         except ClusterError as error:
-            if auth.is_absent(error):
-                message = error.message.removeprefix("etcdserver: ")
-                return plain(request, "Not found", f"{message}.", 404)
-            operation = view.__name__.replace("_", " ").capitalize()
-            return cluster_error(request, error, operation)
+            if not auth.is_absent(error):
+                raise
+            noun = "role" if "role" in error.message else "user"
+            text = f"The cluster has no {noun} with this name. It may have been deleted."
+            back = page_url(request.cluster, f"{noun}s")
+            return plain(request, f"{noun.capitalize()} not found", text, 404, back=back)
 
     return wrapper
 
@@ -174,16 +177,35 @@ class PasswordForm(Form):
             self.add_error("again", "The passwords don't match.")
 
 
-class DigestForm(Form):
-    """The hash of the preview that the user confirmed, to detect that the preview is outdated."""
-
+class _DigestForm(Form):
     digest = forms.CharField()
 
-    @classmethod
-    def confirms(cls, request: ConsoleRequest, digest: str) -> bool:
-        """Whether the request is a POST that confirms the preview with this hash."""
-        form = cls.posted(request)
-        return form.is_valid() and form.cleaned_data["digest"] == digest
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """The state of a confirmation whose preview has the hash `digest`. A POST with another hash is
+    stale. On a production cluster, a dangerous change also needs the cluster's name."""
+
+    request: ConsoleRequest
+    digest: str
+    is_dangerous: bool
+
+    @property
+    def is_stale(self) -> bool:
+        form = _DigestForm.posted(self.request)
+        return form.is_bound and form["digest"].value() != self.digest
+
+    @property
+    def name_error(self) -> str:
+        return confirmation_error(self.request) if self.is_dangerous and not self.is_stale else ""
+
+    @property
+    def status(self) -> int:
+        return 409 if self.is_stale else 422 if self.name_error else 200
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.request.method == "POST" and self.status == 200
 
 
 class RangeForm(Form):

@@ -24,16 +24,19 @@ from console.web.access import ConsoleRequest, WriteRequest
 class AuthStep:
     """One request that changes a user or a role.
 
-    `text` describes the step in the preview. `action` and `target` go into the audit log."""
+    `text` describes the step in the preview. `action`, `target` and `detail` go into the audit
+    log."""
 
     text: str
     action: str
     target: str
     command: Command
     call: Callable[[Writer], None]
+    detail: str = ""
 
     def apply(self, request: WriteRequest) -> None:
-        with recorded(request, self.action, self.target, command=self.command):
+        with recorded(request, self.action, self.target, command=self.command) as row:
+            row.detail = self.detail
             self.call(request.writer)
 
 
@@ -84,12 +87,14 @@ def set_permission(request: ConsoleRequest, role: EtcdRole, new: Permission) -> 
 
     A grant doesn't always replace an old permission on the same range. If such a permission would
     still allow more than `new`, the first step revokes it."""
+    replaced = [old.kind_words for old in role.permissions_on(new.key, new.range_end) if old != new]
     grant = AuthStep(
         f"Allow the role to {new.kind_words} keys {bounds_text(new)}",
         "grant permission",
         f"{new.kind_words} {bounds_text(new)} to {role.name}",
         commands.grant_permission(ctl(request), role.name, new),
         lambda writer: auth.grant_permission(writer, role.name, new),
+        f"replaces {', '.join(replaced)}" if replaced else "",
     )
     old = role.permission_surviving_grant(new)
     return [revoke_permission(request, role.name, old), grant] if old else [grant]

@@ -37,7 +37,7 @@ from console.pages.users.forms import (
 from console.pages.users.scan import scan_of
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.confirmation import confirmation_error, is_confirmed
 from console.web.errors import plain
 
 CONSOLE_USER = "keydeck-console"
@@ -217,7 +217,7 @@ def _render_form(
     context = users_context(request, "users", f"{verb.capitalize()} authentication") | {
         "verb": verb,
         "form": form,
-        "confirm_error": WRONG_NAME if form.is_bound and not is_confirmed(request) else "",
+        "confirm_error": confirmation_error(request),
         **extra,
     }
     return render(request, "users/auth.html", context, status=422 if form.is_bound else 200)

@@ -56,6 +56,9 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
     This is a POST, because a successful attempt creates a token.
     """
     check: PasswordCheck = PasswordCheckForm.posted(request).cleaned_or_raise()["earlier"]
+    context = users_context(request, "permissions")
+    if not auth.is_enabled(request.reader):
+        return render(request, "users/empty_passwords.html", context)
     unchecked = sorted(name for name in auth.user_names(request.reader) if name > check.last)
     names = unchecked[:PASSWORDS_TRIED_MAX]
     command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
@@ -67,11 +70,10 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
     check.checked += len(names)
     check.unprotected += unprotected
     check.certificate_only += [name for name in names if results[name] == "none"]
-    context = users_context(request, "permissions") | {
+    context |= {
         "check": check,
         "earlier": signing.dumps(asdict(check), salt=SALT, compress=True),
         "unchecked": len(unchecked) - len(names),
         "total": check.checked + len(unchecked) - len(names),
-        "is_enabled": auth.is_enabled(request.reader),
     }
     return render(request, "users/empty_passwords.html", context)

@@ -22,8 +22,8 @@ from console.domain.users.shapes import SHAPES
 from console.pages.users import by_name, steps
 from console.pages.users.by_name import ROLE
 from console.pages.users.forms import (
-    DigestForm,
     NewNameField,
+    Preview,
     RangeForm,
     SearchForm,
     bounds_text,
@@ -35,8 +35,9 @@ from console.pages.users.forms import (
 )
 from console.pages.users.scan import holders_context, scan_of
 from console.web.access import ConsoleRequest, WriteRequest, allow
+from console.web.errors import AlreadyDone
 from console.web.forms import Form
-from console.web.key_urls import InvalidInput, bytes_of
+from console.web.key_urls import bytes_of
 from console.web.layout import is_dialog
 from console.web.pager import paginate
 
@@ -113,7 +114,9 @@ def new_role(request: WriteRequest) -> HttpResponse:
 @with_error_pages
 def delete_role(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    etcd_role = auth.role(request.reader, name)
+    etcd_role = auth.get_or_none(auth.role, request.reader, name)
+    if etcd_role is None:
+        raise ROLE.already_deleted(request, name)
     granted = [
         f"{permission.kind} {bounds_text(permission)}" for permission in etcd_role.permissions
     ]
@@ -145,12 +148,13 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
     permission = Permission(form.cleaned_data["kind"], *form.bounds)
     plan = steps.set_permission(request, etcd_role, permission)
     digest = steps.digest(plan, etcd_role.permissions_on(*form.bounds))
-    if DigestForm.confirms(request, digest):
+    lost_rights = etcd_role.rights_lost_by(permission)
+    preview = Preview(request, digest, is_dangerous=bool(lost_rights))
+    if preview.is_confirmed:
         return _grant(request, etcd_role, permission)
-    is_stale = request.method == "POST"
     context |= _grant_preview_context(request, etcd_role, permission)
-    context |= {"digest": digest, "is_stale": is_stale}
-    return render(request, "users/grant.html", context, status=409 if is_stale else 200)
+    context |= {"preview": preview, "lost_rights": lost_rights}
+    return render(request, "users/grant.html", context, status=preview.status)
 
 
 def _grant(request: WriteRequest, role: EtcdRole, permission: Permission) -> HttpResponse:
@@ -167,10 +171,8 @@ def _grant_preview_context(
 ) -> dict[str, object]:
     on_same_range = role.permissions_on(permission.key, permission.range_end)
     plan = steps.set_permission(request, role, permission)
-    held_rights = {right for held in on_same_range for right in held.rights}
     holders = holders_context(request, role.name)
     return {
-        "lost_rights": held_rights - set(permission.rights),
         "viewers": _viewers_among(request, holders["holders"])
         if WRITE in permission.rights
         else [],
@@ -196,29 +198,23 @@ def _viewers_among(request: ConsoleRequest, users: Collection[str] | None) -> li
 @with_error_pages
 def revoke_permission(request: WriteRequest) -> HttpResponse:
     """Revoke the permission with exactly the bounds `key` and `range_end`, after a confirmation.
-    If that permission has changed in between, ask again.
-
-    Raises `InvalidInput` if the role has no such permission."""
+    If that permission has changed in between, ask again."""
     name = name_of(request)
     key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
     etcd_role = auth.role(request.reader, name)
     matching = etcd_role.permissions_on(*key_and_end)
-    if not matching and request.method == "POST":
-        messages.info(request, "That permission has already been revoked.")
-        return redirect(ROLE.page(request, name))
     if not matching:
-        raise InvalidInput("the role has no permission on this range")
+        raise AlreadyDone("That permission has already been revoked.", ROLE.page(request, name))
     # A revocation removes all permissions on the range.
     kinds = {held.kind for held in matching}
     permission = Permission(kinds.pop() if len(kinds) == 1 else "readwrite", *key_and_end)
     step = steps.revoke_permission(request, name, permission)
-    digest = steps.digest([step], matching)
-    if DigestForm.confirms(request, digest):
+    preview = Preview(request, steps.digest([step], matching), is_dangerous=True)
+    if preview.is_confirmed:
         step.apply(request)
         done = f"Revoked {permission.kind_words} access ({bounds_text(permission)})."
         messages.success(request, done)
         return redirect(ROLE.page(request, name))
-    is_stale = request.method == "POST"
     context = users_context(
         request, "roles", "Revoke permission", show(name.encode()), "Revoke"
     ) | {
@@ -227,8 +223,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "count": count_keys(request.reader, permission.span),
         **holders_context(request, name),
         "is_dialog": is_dialog(request),
-        "digest": digest,
-        "is_stale": is_stale,
+        "preview": preview,
     }
     template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"
-    return render(request, template, context, status=409 if is_stale else 200)
+    return render(request, template, context, status=preview.status)

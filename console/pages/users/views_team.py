@@ -5,6 +5,7 @@ add users to the team, or to continue after a failure."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode
@@ -19,14 +20,16 @@ from console.audit_log import note, note_roles
 from console.cluster_api import ClusterError, auth
 from console.cluster_api.own_access import count_keys
 from console.cluster_api.personal_credentials import sealed
+from console.domain.byte_text import show
+from console.domain.names import as_typed
 from console.domain.roles import Role
 from console.domain.users.directory import ROOT, EtcdRole, Permission
 from console.domain.users.shapes import bounds
 from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
 from console.pages.users.forms import (
-    DigestForm,
     NameField,
+    Preview,
     users_context,
     with_error_pages,
 )
@@ -52,17 +55,22 @@ class Team:
 
 
 class NamesField(NameField):
-    """Up to `USERS_MAX` names, separated by commas or spaces."""
+    """Up to `USERS_MAX` names, separated by commas or semicolons."""
 
     empty: Any = ()
 
     def parse(self, text: str) -> Any:
         """Return the distinct names. Raises `InvalidInput` for an invalid name or too many
         names."""
-        words = text.replace(",", " ").split()
+        words = [word.strip() for word in re.split("[,;]", text) if word.strip()]
         if len(words) > USERS_MAX:
             raise InvalidInput(f"enter at most {USERS_MAX} names")
         return tuple(dict.fromkeys(map(NameField().parse, words)))
+
+    @staticmethod
+    def as_input(name: str) -> str:
+        """Escape a name, including its separators and the spaces that a page would collapse."""
+        return re.sub("[,;]|(?<= ) ", lambda found: f"\\x{ord(found[0]):02x}", show(name.encode()))
 
 
 def _manages_accounts(request: ConsoleRequest) -> bool:
@@ -110,7 +118,7 @@ class TeamForm(Form):
         for name in people:
             if not Account.objects.filter(username=name).exists():
                 Account().check_name(name)
-        if len({name.lower() for name in people}) < len(people):
+        if len({as_typed(name).lower() for name in people}) < len(people):
             raise forms.ValidationError("Two of these names differ only in case.")
         return people
 
@@ -130,18 +138,17 @@ def team_access(request: WriteRequest) -> HttpResponse:
         "form": form,
         "has_single_sign_on": bool(settings.OIDC_ISSUER),
         "is_enabled": auth.is_enabled(request.reader),
-        "user_names": auth.user_names(request.reader),
+        "user_names": list(map(NamesField.as_input, auth.user_names(request.reader))),
     }
-    if form.is_valid():
-        team = form.team()
-        context |= _preview(request, team)
-        if DigestForm.confirms(request, context["digest"]):
-            return _apply(request, context | {"query": urlencode(form.confirmed_values())})
-        if context["role_exists"]:
-            context |= _other_holders_context(request, team)
-        if request.method == "POST":
-            return render(request, "users/team.html", context | {"is_stale": True}, status=409)
-    return render(request, "users/team.html", context, status=form.status)
+    if not form.is_valid():
+        return render(request, "users/team.html", context, status=form.status)
+    team = form.team()
+    context |= _preview(request, team)
+    if context["preview"].is_confirmed:
+        return _apply(request, context | {"query": urlencode(form.confirmed_values())})
+    if context["role_exists"]:
+        context |= _other_holders_context(request, team)
+    return render(request, "users/team.html", context, status=context["preview"].status)
 
 
 def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
@@ -165,8 +172,16 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     new_accounts = [name for name in team.people if name not in accounts]
     console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
     granted = _accounts_lacking_role(request, team, console_role, role_exists=role is not None)
+    digest = steps.digest(plan, current_permissions, new_accounts, granted)
+    is_narrowed = bool(role and role.rights_lost_by(team.permission))
     return {
         "team": team,
+        "other_roles": [
+            (user.name, others)
+            for user in existing.values()
+            if (others := sorted(set(user.roles) - {team.role}))
+        ],
+        "disabled_accounts": Account.objects.filter(username__in=team.people, is_active=False),
         "new_accounts": new_accounts,
         "granted_accounts": granted,
         "asked_people": [
@@ -182,7 +197,7 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
             other for other in other_permissions if other.span != team.permission.span
         ],
         "role_exists": role is not None,
-        "digest": steps.digest(plan, current_permissions, new_accounts, granted),
+        "preview": Preview(request, digest, is_dangerous=is_narrowed),
     }
 
 

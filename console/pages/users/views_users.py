@@ -12,7 +12,7 @@ from console.audit_log import note, recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.own_access import count_keys
-from console.cluster_api.personal_credentials import detach, remember
+from console.cluster_api.personal_credentials import detach, grants_with_password, remember
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, ranges_by_right
@@ -33,7 +33,8 @@ from console.pages.users.forms import (
     with_error_pages,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.confirmation import confirmation_error
+from console.web.errors import AlreadyDone
 from console.web.forms import Form
 from console.web.layout import is_dialog
 from console.web.pager import paginate
@@ -68,7 +69,7 @@ class ChangePasswordForm(PasswordForm):
 
 
 class UserRoleForm(Form):
-    """Confirms granting or revoking a role. `do` is the action that the user was shown."""
+    """The URL's parameter that says whether to grant or to revoke a role."""
 
     do = forms.ChoiceField(choices={"grant": "grant", "revoke": "revoke"})
 
@@ -137,7 +138,9 @@ def new_user(request: WriteRequest) -> HttpResponse:
 @with_error_pages
 def delete_user(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    etcd_user = auth.user(request.reader, name)
+    etcd_user = auth.get_or_none(auth.user, request.reader, name)
+    if etcd_user is None:
+        raise USER.already_deleted(request, name)
 
     def carry_out() -> None:
         auth.delete_user(request.writer, name)
@@ -161,10 +164,10 @@ def user_password(request: WriteRequest) -> HttpResponse:
     etcd_user = auth.user(request.reader, name)
     command = commands.change_password(ctl(request), name)
     form = ChangePasswordForm.posted(request)
-    is_refused = form.is_bound and not is_confirmed(request)
-    if form.is_valid() and not is_refused and _has_no_password(request, name):
+    name_error = confirmation_error(request)
+    if form.is_valid() and not name_error and _has_no_password(request, name):
         form.add_error("password", CERTIFICATE_ONLY)
-    if form.is_valid() and not is_refused:
+    if form.is_valid() and not name_error:
         with recorded(request, "set etcd password", name, command=command):
             auth.change_password(request.writer, name, form.cleaned_data["password"])
         detach(request.cluster, name)
@@ -179,7 +182,8 @@ def user_password(request: WriteRequest) -> HttpResponse:
         "etcd_user": etcd_user,
         "is_own": name == request.cluster.user_name,
         "form": form,
-        "confirm_error": WRONG_NAME if is_refused else "",
+        "confirm_error": name_error,
+        "saved_in": grants_with_password(request.cluster, name),
         "back": USER.page(request, name),
         **review.last_use_context(request, name),
     }
@@ -209,20 +213,25 @@ def _store_password(request: ConsoleRequest, name: str, password: str) -> None:
 @allow(Role.ADMIN, "GET", "POST", writes=True, changes_users=True)
 @with_error_pages
 def user_role(request: WriteRequest) -> HttpResponse:
-    """Toggle one role of an etcd user: revoke it if the user has it, otherwise grant it."""
+    """Grant or revoke one role of an etcd user, after a confirmation."""
     name = name_of(request, "user")
     role = name_of(request, "role")
+    verb = UserRoleForm(request, request.GET).cleaned_or_raise()["do"]
     etcd_user = auth.user(request.reader, name)
-    verb = "revoke" if role in etcd_user.roles else "grant"
+    shown = show(name.encode())
+    back = USER.page(request, name)
+    if (role in etcd_user.roles) == (verb == "grant"):
+        has = "already has" if verb == "grant" else "doesn't have"
+        raise AlreadyDone(f"{shown} {has} the role {show(role.encode())}.", back)
     if is_protected(request, name, role):
-        return root_is_needed(request, USER.page(request, name))
-    form = UserRoleForm.posted(request)
-    if form.is_valid() and form.cleaned_data["do"] == verb:
+        return root_is_needed(request, back)
+    is_dangerous = verb == "revoke" or role == ROOT
+    name_error = confirmation_error(request) if is_dangerous else ""
+    if request.method == "POST" and not name_error:
         _grant_or_revoke(request, verb, name, role)
-        return redirect(USER.page(request, name))
+        return redirect(back)
     [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
     listed_permissions = etcd_role.permissions[:RANGES_COUNTED]
-    shown = show(name.encode())
     context = users_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
         "verb": verb,
         "etcd_user": etcd_user,
@@ -232,10 +241,11 @@ def user_role(request: WriteRequest) -> HttpResponse:
             for permission in listed_permissions
         ],
         "is_dialog": is_dialog(request),
-        "has_changed": request.method == "POST",
+        "is_dangerous": is_dangerous,
+        "confirm_error": name_error,
     }
     template = "users/_user_role.html" if is_dialog(request) else "users/user_role.html"
-    return render(request, template, context, status=409 if request.method == "POST" else 200)
+    return render(request, template, context, status=422 if name_error else 200)
 
 
 def _grant_or_revoke(request: WriteRequest, verb: str, user: str, role: str) -> None:

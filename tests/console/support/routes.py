@@ -103,7 +103,7 @@ OBJECTS: dict[str, list[str]] = {
     "etcd_user": ["/c/local/user?name=ada"],
     "delete_user": ["/c/local/user/delete?name=ada"],
     "user_password": ["/c/local/user/password?name=ada"],
-    "user_role": ["/c/local/user/role?user=ada&role=readers"],
+    "user_role": ["/c/local/user/role?do=grant&user=ada&role=readers"],
     "etcd_role": ["/c/local/role?name=readers"],
     "delete_role": ["/c/local/role/delete?name=readers"],
     "grant_permission": ["/c/local/role/grant?name=readers"],

@@ -29,7 +29,7 @@ from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.html_forms import error_with_focus
-from tests.console.support.pages import errors, hidden
+from tests.console.support.pages import errors, hidden, select
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.members.clusters import running_cluster
@@ -84,9 +84,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "revoke_lease": Action(2),
     "end_client": Action(2, "?address=127.0.0.1:1"),
     "team_access": Action(2, "?name=team&key=/team/&kind=read&users=ada"),
-    "user_role": Action(2, "?user=ada&role=readers"),
     "grant_permission": Action(2, "?name=readers&kind=write&shape=prefix&key=/b/"),
-    "revoke_permission": Action(2, "?name=readers&key=/app/&range_end=/app0"),
     "reset_password": Action(2),
     "link_account": Action(2),
     "delete_account": Action(2),
@@ -98,6 +96,8 @@ DANGER_LEVELS: dict[str, Action] = {
     "free_space": Action(3, "?member={member}&revision={revision}"),
     "disarm": Action(3, "?kind=NOSPACE&member=4d"),
     "user_password": Action(3, "?name=ada", PASSWORDS),
+    "user_role": Action(3, "?do=grant&user=ada&role=root"),
+    "revoke_permission": Action(3, "?name=readers&key=/app/&range_end=/app0"),
     "delete_user": Action(3, "?name=ada"),
     "delete_role": Action(3, "?name=readers"),
     "add_member": Action(3, "?name=m9&peer_urls=http://127.0.0.1:1"),
@@ -139,7 +139,14 @@ def member(tmp_path_factory) -> Iterator[ServerProcess]:
 @pytest.fixture(scope="module")
 def objects(member: ServerProcess) -> Iterator[dict[str, str]]:
     """The objects that URLs refer to. The alarm comes last, because it prevents writes."""
-    client = member.client()
+    with member.client() as client:
+        created = create_objects(client)
+        alarm(client, rpc_pb2.AlarmRequest.ACTIVATE)
+        yield created
+        alarm(client, rpc_pb2.AlarmRequest.DEACTIVATE)
+
+
+def create_objects(client: Client) -> dict[str, str]:
     store, write = Store(client), client.write
     revision = store.put(b"/guarded/key", b"v")
     store.put(b"/guarded/key", b"w")
@@ -162,15 +169,12 @@ def objects(member: ServerProcess) -> Iterator[dict[str, str]]:
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
     learner = client.add_member([f"http://127.0.0.1:{free_port()}"], is_learner=True).member
-    alarm(client, rpc_pb2.AlarmRequest.ACTIVATE)
-    yield {
+    return {
         "revision": str(revision),
         "lease": f"{lease:x}",
         "member": f"{listed.members[0].ID:x}",
         "learner": f"{learner.ID:x}",
     }
-    alarm(client, rpc_pb2.AlarmRequest.DEACTIVATE)
-    client.close()
 
 
 def alarm(client: Client, action: int) -> None:
@@ -340,3 +344,53 @@ def test_error_of_the_cluster_is_shown_and_audited(
         expected = "sent" if "space exceeded" in row.detail else "refused"
         assert row.outcome == expected, (name, row.outcome, row.detail)
         assert row.command and row.detail, name
+
+
+class TestFinishedConfirmation:
+    """Each test carries out an action, and so has its own member."""
+
+    REPEATABLE = frozenset({"user_password", "reset_password", "link_account"})
+    NEED_MORE = frozenset(
+        {"add_member", "promote_member", "update_member", "move_leader", "remove_member"}
+        | {"free_space", "end_client"}
+    )
+    """These need several members, a job or a client, and have tests in pages/."""
+    HAVE_A_PAGE_WHEN_GONE = frozenset({"delete_key", "revoke_lease"})
+    """These show the page of the missing key or lease, with the status 404."""
+
+    @pytest.fixture
+    def member(self, tmp_path) -> Iterator[ServerProcess]:
+        with running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [server]:
+            yield server
+            clients.close()
+
+    @pytest.fixture
+    def objects(self, member: ServerProcess) -> dict[str, str]:
+        with member.client() as client:
+            return create_objects(client)
+
+    @pytest.mark.parametrize("name", sorted(set(ON_THE_PAGE) - REPEATABLE - NEED_MORE))
+    def test_link_leads_back_without_an_error_or_a_button(
+        self, name: str, admin, objects, member, production
+    ) -> None:
+        with member.client() as client:
+            if name == "disable_auth":
+                client.enable_auth()
+            elif name == "disarm":
+                alarm(client, rpc_pb2.AlarmRequest.ACTIVATE)
+        production.etcd_user = "root"
+        production.etcd_password_encrypted = secrets.encrypt("pw")
+        production.save()
+        link = address(name, objects)
+        fields = fields_of(confirming(shown(admin, name, objects)), name, objects)
+        answer = admin.post(link, fields | {"confirm": "one", "reason": "a good one"}, follow=True)
+        assert answer.status_code < 400 or answer.redirect_chain, answer.text[-1500:]
+        rows = AuditRow.objects.count()
+        assert rows
+
+        again = admin.get(link, follow=True)
+        assert not select(again, "main form[method=post].confirm, .toast.success, #error-page")
+        if name not in self.HAVE_A_PAGE_WHEN_GONE:
+            assert again.status_code == 200
+            assert select(again, ".toast.info, [data-state=unchanged]")
+        assert AuditRow.objects.count() == rows

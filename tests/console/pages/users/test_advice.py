@@ -51,10 +51,13 @@ def test_password_of_a_certificate_only_user_is_not_reported_as_changed(admin, a
 
 def test_removing_root_is_not_offered_while_authentication_is_on(admin, auth_admin) -> None:
     auth_admin.enable()
-    actions = [url("delete_user", name="root"), url("user_role", user="root", role="root")]
+    actions = [
+        url("delete_user", name="root"),
+        url("user_role", do="revoke", user="root", role="root"),
+    ]
     assert not set(actions) & set(links(admin.get(url("etcd_user", name="root"))))
     for action in actions:
-        assert admin.post(action, {"do": "revoke"}).status_code == 409
+        assert admin.post(action).status_code == 409
     assert not AuditRow.objects.exists()
 
 

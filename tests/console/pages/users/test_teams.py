@@ -261,7 +261,10 @@ def test_deleting_the_saved_etcd_user_is_warned_about_and_reported(root, cluster
     cluster.save()
     admin = browser_of(make_account("root"))
     admin.post(url("etcd_sign_in"), {"user": "root", "password": "root's"})
-    for page in (url("delete_user", name="bea"), url("user_role", user="bea", role="team")):
+    for page in (
+        url("delete_user", name="bea"),
+        url("user_role", do="revoke", user="bea", role="team"),
+    ):
         assert "console-user" in states(admin.get(page))
     admin.post(url("delete_user", name="bea"))
     with ThreadPoolExecutor(1) as pool:

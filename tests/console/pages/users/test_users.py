@@ -73,7 +73,7 @@ def test_role_is_created_tested_and_used_for_a_login(
     assert last_row().command.endswith("role grant-permission --prefix app readwrite /app/")
     form = {"name": "amy", "signs_in": "password", "password": "s3cret!", "again": "s3cret!"}
     assert admin.post(url("new_user"), form).status_code == 302
-    assert admin.post(url("user_role", user="amy", role="app"), {"do": "grant"}).status_code == 302
+    assert admin.post(url("user_role", do="grant", user="amy", role="app")).status_code == 302
     assert last_row().command.endswith("user grant-role amy app")
     for key, verb, expected in (
         ("/app/x", "read", True),
@@ -131,17 +131,15 @@ def test_revoking_a_role_shows_the_lost_permissions(
         lambda s: s.kv.Put, rpc_pb2.PutRequest(key=b"/lost/1"), CALL_SECONDS_MAX
     )
     auth_admin.enable()
-    role_url = url("user_role", user="amy", role="app")
+    role_url = url("user_role", do="revoke", user="amy", role="app")
     dialog = admin.get(role_url, headers={"HX-Target": "dialog"}).text
     assert "<html" not in dialog
     assert "/lost/" in text_of(dialog, ".points code")
     assert counts(dialog) == {"keys": 1}
     assert put(member, "amy", b"/lost/x")
-    assert admin.post(role_url, {"do": "revoke"})["Location"] == url("etcd_user", name="amy")
+    assert admin.post(role_url)["Location"] == url("etcd_user", name="amy")
     assert not put(member, "amy", b"/lost/x")
-    again = admin.post(role_url, {"do": "revoke"})
-    assert again.status_code == 409
-    assert "conflict" in states(again)
+    assert admin.post(role_url)["Location"] == url("etcd_user", name="amy")
     assert [row.action for row in AuditRow.objects.all()] == ["revoke etcd role"]
 
 
@@ -214,11 +212,11 @@ def test_existing_and_invalid_user_and_role_names_are_rejected(admin, auth_admin
         assert admin.post(url("new_user"), {"name": name, "signs_in": "nothing"}).status_code == 422
 
 
-@pytest.mark.parametrize("page", ["etcd_user", "delete_user", "user_password"])
+@pytest.mark.parametrize("page", ["etcd_user", "user_password"])
 def test_user_page_explains_that_the_user_does_not_exist(admin, auth_admin, page: str) -> None:
     response = admin.get(url(page, name="ghost"))
     assert response.status_code == 404
-    assert "user name not found" in plain(response.text)
+    assert "has no user with this name" in plain(response.text)
     assert admin.get(url(page)).status_code == 400
     assert admin.get(url(page, name=r"\xff")).status_code == 400
 
