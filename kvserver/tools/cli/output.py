@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import sys
+from binascii import b2a_base64
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from kvserver.tools.cli.arguments import EXIT_BAD_FORMAT, CommandFailed
@@ -19,7 +18,6 @@ from kvserver.tools.cli.terminal import one_line, write_binary
 
 FORMATS = ("fields", "json", "protobuf", "simple", "table")
 Rows = Sequence[Sequence[str]]
-_HTML_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,34 +93,22 @@ def write_lines(lines: Iterable[str | bytes]) -> None:
 
 def json_text(value: object) -> str:
     """Return one line of JSON, with `<`, `>` and `&` escaped as Go's encoder does."""
-    text = json.dumps(_json_value(value), ensure_ascii=False, separators=(",", ":"))
-    return text.translate(_HTML_ESCAPES)
+    text = json.dumps(
+        value, ensure_ascii=False, check_circular=False, separators=(",", ":"), default=_json_value
+    )
+    for character in "<>&\u2028\u2029":
+        text = text.replace(character, f"\\u{ord(character):04x}")
+    return text
 
 
-def _json_value(value: object) -> object:
-    if isinstance(value, Message):
-        return json_fields(value)
+def _json_value(value: Any) -> object:
+    """Convert bytes, a message or a repeated field to a type that `json` knows."""
     if isinstance(value, bytes):
-        return base64.b64encode(value).decode()
-    if isinstance(value, dict):
-        return {name: _json_value(inner) for name, inner in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_json_value(inner) for inner in value]
-    return value
+        return b2a_base64(value, newline=False).decode()
+    return json_fields(value) if isinstance(value, Message) else list(value)
 
 
 def json_fields(message: Message) -> dict[str, Any]:
-    """Convert a protobuf message to a dict for JSON output. The keys are the field names in the
-    .proto file. Empty fields are left out, and enums become numbers."""
-    fields: dict[str, Any] = {}
-    for field in message.DESCRIPTOR.fields:
-        value = getattr(message, field.name)
-        if field.is_repeated:
-            if value:
-                fields[field.name] = [_json_value(inner) for inner in value]
-        elif field.type == FieldDescriptor.TYPE_MESSAGE:
-            if message.HasField(field.name):
-                fields[field.name] = json_fields(value)
-        elif value:
-            fields[field.name] = _json_value(value)
-    return fields
+    """Return the fields of a protobuf message for `json_text`. The keys are the field names in the
+    .proto file. Empty fields are left out, and enums are numbers."""
+    return {field.name: value for field, value in message.ListFields()}

@@ -68,10 +68,15 @@ def hex_members(response: Any) -> dict[str, object]:
     data: dict[str, Any] = {"header": {}} | json_fields(response)
     ids = {name: f"{getattr(response.header, name):x}" for name in ("cluster_id", "member_id")}
     # The first `ids` puts the IDs in front. The second replaces their decimal values.
-    data["header"] = ids | data["header"] | ids
-    for member in (data.get("member", {}), *data.setdefault("members", [])):
-        member["ID"] = f"{member.get('ID', 0):x}"
+    data["header"] = ids | json_fields(response.header) | ids
+    if "member" in data:
+        data["member"] = _hex_member(response.member)
+    data["members"] = [_hex_member(member) for member in response.members]
     return data
+
+
+def _hex_member(member: rpc_pb2.Member) -> dict[str, object]:
+    return json_fields(member) | {"ID": f"{member.ID:x}"}
 
 
 @member.command("add", arguments="<memberName>", help="Add a member, before it is started.")

@@ -8,11 +8,15 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-ESCAPES = {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", ord('"'): '\\"', ord("\\"): "\\\\"}
+ESCAPES = {"\n": "\\n", "\r": "\\r", "\t": "\\t", '"': '\\"', "\\": "\\\\"}
+_BYTE_TEXTS = [
+    ESCAPES.get(chr(byte), chr(byte) if 0x20 <= byte < 0x7F else f"\\{byte:03o}")
+    for byte in range(256)
+]
 
 
 def octal_quoted(data: bytes) -> str:
-    return '"' + "".join(map(_character, data)) + '"'
+    return '"' + data.decode("latin-1").translate(_BYTE_TEXTS) + '"'
 
 
 def message_text(message: Message, quote: Callable[[bytes], str] = octal_quoted) -> str:
@@ -47,9 +51,3 @@ def _value(field: FieldDescriptor, value: Any, quote: Callable[[bytes], str]) ->
     if isinstance(value, str | bytes):
         return quote(value.encode() if isinstance(value, str) else value)
     return str(value)
-
-
-def _character(byte: int) -> str:
-    if byte in ESCAPES:
-        return ESCAPES[byte]
-    return chr(byte) if 0x20 <= byte < 0x7F else f"\\{byte:03o}"

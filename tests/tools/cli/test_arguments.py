@@ -37,6 +37,16 @@ def test_text_is_quoted_like_in_go(data: bytes, text: str) -> None:
     assert unquoted(text) == data
 
 
+def test_escapes_of_bytes_and_of_characters_can_be_mixed() -> None:
+    assert unquoted(r'"é\xe9\u00e9\351\\u00e9"') == b"\xc3\xa9\xe9\xc3\xa9\xe9\\u00e9"
+
+
+@pytest.mark.parametrize("text", [r'"\q"', r'"\'"', r'"\x4"', r'"\400"', r'"\0"', r'"a\"'])
+def test_escape_that_go_rejects_is_an_error(text: str) -> None:
+    with pytest.raises(ValueError, match="is not a valid escape"):
+        unquoted(text)
+
+
 @given(st.binary())
 def test_unquoting_quoted_bytes_returns_the_original(data: bytes) -> None:
     assert unquoted(quoted(data)) == data
