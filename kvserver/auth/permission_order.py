@@ -10,22 +10,32 @@ equal keys. This module reproduces that reordering.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
+from operator import attrgetter
 from typing import Final
 
-from kvserver.proto.auth_pb2 import Permission
+from kvserver.proto.auth_pb2 import Permission, Role
 
 UNSTABLE_LENGTHS: Final = range(13, 50)
 """The lengths of a permission list for which Go's sort may reorder equal keys after a grant. For
 other lengths Go uses insertion sort, which is stable."""
 UINT64_MAX: Final = 2**64 - 1
+_key_of = attrgetter("key")
 
 
-def with_permission(granted: list[Permission], new: Permission) -> list[Permission]:
-    """Return `granted`, which must be sorted by key, with `new` added in etcd's order."""
-    items = [*granted, new]
-    if len(items) in UNSTABLE_LENGTHS:
+def grant(role: Role, new: Permission) -> None:
+    """Add a permission to a role, in etcd's order. If the role's first permission with that key has
+    the same range end, change its type instead."""
+    granted = role.keyPermission
+    at = bisect_left(granted, new.key, key=_key_of)
+    if at < len(granted) and (granted[at].key, granted[at].range_end) == (new.key, new.range_end):
+        granted[at].permType = new.permType
+    elif len(granted) + 1 in UNSTABLE_LENGTHS:
+        items = [*granted, new]
         _quicksort(items, 0, len(items))
-    return sorted(items, key=lambda permission: permission.key)
+        role.CopyFrom(Role(name=role.name, keyPermission=sorted(items, key=_key_of)))
+    else:
+        granted.insert(bisect_right(granted, new.key, key=_key_of), new)
 
 
 def _quicksort(items: list[Permission], low: int, high: int) -> None:
