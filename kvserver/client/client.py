@@ -206,7 +206,7 @@ class Client:
         *,
         end: Text = b"",
         revision: int = 0,
-        page_keys: int = 500,
+        page_keys: int = 2000,
         keys_only: bool = False,
     ) -> Generator[KeyValue, None, None]:
         pages = Pages(self._async, prefix, end, revision, page_keys, keys_only)

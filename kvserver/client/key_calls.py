@@ -83,7 +83,7 @@ class KeyCalls(Calls):
         *,
         end: Text = b"",
         revision: int = 0,
-        page_keys: int = 500,
+        page_keys: int = 2000,
         keys_only: bool = False,
     ) -> AsyncGenerator[KeyValue, None]:
         """Yield the keys with `prefix` in order; with `end`, the keys in `[prefix, end)`.
