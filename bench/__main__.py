@@ -7,7 +7,17 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from bench import apiserver, bystander, operations, size, sizing, throughput, unequal_disks
+from bench import (
+    apiserver,
+    bystander,
+    calls,
+    commands,
+    operations,
+    size,
+    sizing,
+    throughput,
+    unequal_disks,
+)
 from bench.clusters import WrongResult
 from bench.throughput import Setup
 from kvserver.platform.compiled import COMPILED_VARIABLE, compiled_directory
@@ -23,6 +33,8 @@ TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
         lambda rounds, scale: throughput.compare(rounds, scale, Setup(has_user=True)),
     ),
     "apiserver": ("Three members under a load like Kubernetes'", apiserver.compare),
+    "calls": ("Each kind of call, one at a time, on three members", calls.compare),
+    "commands": ("kvctl and kvutl, without their start", commands.compare),
     "unequal": ("Three members, of which one has a slower disk", unequal_disks.compare),
     "bystander": ("Ten repeating lists of 5 MB on the same TLS connection", bystander.compare),
     "operations": ("Restore, save, restart and join", operations.compare),

@@ -35,6 +35,18 @@ def test_apiserver_benchmark_runs_both_sizes(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.system("bench")
+def test_calls_benchmark_reaches_its_last_call(capsys):
+    main(["--only=calls", "--rounds=1", "--scale=0.01"])
+    assert "| move the leader |" in capsys.readouterr().out
+
+
+@pytest.mark.system("bench")
+def test_commands_benchmark_reaches_its_last_command(capsys):
+    main(["--only=commands", "--rounds=1", "--scale=0.01"])
+    assert "| kvutl snapshot restore " in capsys.readouterr().out
+
+
+@pytest.mark.system("bench")
 def test_bystander_benchmark_times_puts_and_events(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--only=bystander", "--rounds=1", "--scale=0.01"])
     assert capsys.readouterr().out.count("| slowest ") == 2
