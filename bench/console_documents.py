@@ -33,11 +33,12 @@ IMPORTED_BYTES_MAX = 10_000_000
 COMPARISON = "compare two versions"
 IN_A_JOB = " in a job"
 """Ends the name of an action whose time includes a background job."""
-LISTS_OF_CHANGES = ("revision", "History tab", "History", "Watch")
+LISTS = ("list", "revision", "History tab", "History", "Watch", "preview")
+"""The endings of the actions whose pages have rows."""
 DESCRIBED_BYTES_MAX = 48_000
 ROWS_MIN = 10
-"""With values of up to DESCRIBED_BYTES_MAX, a list of changes must describe all of its rows, and
-have at least this many."""
+"""With values of up to DESCRIBED_BYTES_MAX, a list must describe all of its rows, and have at
+least this many."""
 ROW = re.compile(r'class="(?:moment|change|version-value)"|-row" data-revision=| data-key>')
 UNDESCRIBED = re.compile(r'data-state="not-(?:compared|previewed)"')
 PANEL = {"title": "panel NUMBER", "gridPos": {"x": 6, "y": 0, "w": 6, "h": 4}}
@@ -70,7 +71,7 @@ class Result:
         is_timed = self.action != COMPARISON and not self.action.endswith(IN_A_JOB)
         if is_timed and self.seconds > LIMIT_SECONDS:
             return False
-        if self.action not in LISTS_OF_CHANGES or size.size_bytes > DESCRIBED_BYTES_MAX:
+        if not self.action.endswith(LISTS) or size.size_bytes > DESCRIBED_BYTES_MAX:
             return True
         return not self.undescribed and self.rows >= min(ROWS_MIN, size.count)
 

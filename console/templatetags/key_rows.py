@@ -21,7 +21,7 @@ from console.domain.byte_text import LONG_KEY_BYTES, show
 from console.domain.keys.search import NO_EXCERPT, Excerpt
 from console.domain.keys.tree import Node
 from console.domain.records import Key
-from console.domain.values.value_summary import LEFT_OUT, summary_of
+from console.domain.values.value_summary import LEFT_OUT, Summary, summary_of
 from console.monitoring.authors import Change
 from console.templatetags.console import (
     age,
@@ -71,7 +71,8 @@ def key_row(context: Context, item: Key, match: Excerpt | None = None) -> SafeSt
     if match and item.value is None and len(item.key) <= LONG_KEY_BYTES:
         label = highlight(match)
     if item.value is not None:
-        value = _value_cell(item.key, item.value, match, href)
+        about = context.get("summaries", {}).get(item.key)
+        value = _value_cell(item.key, item.value, match, about, href)
         size = f'<td class="n muted">{bytesize(len(item.value))}</td>'
     return mark_safe(
         f'<tr id="{path_id(item.key)}-row" data-revision="{item.mod_revision}"><td class="pick">'
@@ -114,12 +115,14 @@ def _wrappable(html: str) -> str:
     return re.sub("(?<!<)/", "/<wbr>", html)
 
 
-def _value_cell(key: bytes, value: bytes, match: Excerpt | None, href: str) -> str:
+def _value_cell(
+    key: bytes, value: bytes, match: Excerpt | None, about: Summary | None, href: str
+) -> str:
     if not value:
         return '<td class="value"><span class="none">Empty</span></td>'
     if match and match is not NO_EXCERPT:
         return f'<td class="value">{highlight(match, is_value=True)}</td>'
-    about = LEFT_OUT if match else summary_of(value, key)
+    about = LEFT_OUT if match else about or summary_of(value, key)
     if about.is_left_out:
         link = f'<a{href} data-state="not-previewed" data-incomplete>Show the value</a>'
         return f'<td class="value">{link}</td>'

@@ -105,6 +105,6 @@ def if_small(
 
 
 def within_budget(function: Callable[..., T], *arguments: object) -> T | None:
-    """Like `if_small`, but also return None once the page's time is used up. This is for a list
-    of keys, which can't end early."""
+    """Like `if_small`, but also return None once the page's time is used up. This is for a page
+    that can't end early, such as the most recently changed keys."""
     return None if is_spent() else if_small(function, *arguments)

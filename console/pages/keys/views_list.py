@@ -20,6 +20,8 @@ from console.domain.keys.view_options import PLAIN, SEPARATOR, ViewOptions
 from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
 from console.domain.records import Listing
 from console.domain.roles import Role
+from console.domain.values.page_budget import if_small, until_spent
+from console.domain.values.value_summary import Summary, summary_of
 from console.models import GettingStarted
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
@@ -68,6 +70,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         listing = reader.keys(page)
         if common["is_by_change"]:
             listing = _recently_changed(reader, page, listing)
+        else:
+            listing, common["summaries"] = _summarized(listing)
     except Denied as error:
         context = {**common, "denied": error, "shows": "list"}
         if isinstance(reader, LimitedReader):
@@ -129,6 +133,16 @@ def _tree_context(
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     folder = base_of(prefix, view_options.separator)
     return {"tree": read_tree(reader, view_options, folder, start=start, pin=pin)}
+
+
+def _summarized(listing: Listing) -> tuple[Listing, dict[bytes, Summary]]:
+    """Summarize the values, and end the listing when the page's time is used up."""
+    summaries = {
+        key.key: summary_of(key.value or b"", key.key, if_small)
+        for key in until_spent(listing.keys)
+    }
+    has_more = listing.has_more or len(summaries) < len(listing.keys)
+    return replace(listing, keys=listing.keys[: len(summaries)], has_more=has_more), summaries
 
 
 def _recently_changed(reader: Reader, page: Page, listing: Listing) -> Listing:

@@ -212,12 +212,12 @@ class _NumberListField(NumberField):
 
 
 class RowFilterForm(Form):
-    """Chooses which rows of a preview are displayed: a filter and a page number."""
+    """Chooses which rows of a preview are displayed: a filter, and how many rows to skip."""
 
     text = forms.CharField(required=False)
     kind = forms.CharField(required=False)
     caution = NumberField(required=False)
-    page = NumberField(required=False)
+    skip = NumberField(required=False)
 
 
 class SelectionForm(RowFilterForm):

@@ -7,14 +7,14 @@ from typing import Any
 from console.cluster_api import Reader
 from console.domain.records import Key
 from console.domain.values.diff import compare_bytes, compare_if_small
-from console.domain.values.page_budget import COMPARED_BYTES_MAX, is_spent
+from console.domain.values.page_budget import COMPARED_BYTES_MAX, until_spent
 from console.jobs.transfer.plan import Row
 from console.web.long_work import without_limit
 
 
 def listed_rows(reader: Reader, rows: list[Row]) -> list[dict[str, Any]]:
-    """Return the template context of each row. A row has no `diff` if there is nothing to compare,
-    or if it `is_left_out` because a value is too large or the page's time is used up."""
+    """Return the template context of the first rows, as many as the page has time for. A row has no
+    `diff` if there is nothing to compare, or if it `is_left_out` because a value is too large."""
     changes = [row.difference.change for row in rows]
     compared = [
         one.key for one in changes if one.value is not None and len(one.value) <= COMPARED_BYTES_MAX
@@ -23,12 +23,12 @@ def listed_rows(reader: Reader, rows: list[Row]) -> list[dict[str, Any]]:
     others = [Key(one.key, None, 0, 0, 0, 0) for one in changes if one.key not in current]
     current |= {key.key: key for key in reader.with_leases(others, 0) if key.mod_revision}
     contexts: list[dict[str, Any]] = []
-    for row, change in zip(rows, changes, strict=True):
+    for row, change in until_spent(zip(rows, changes, strict=True)):
         now = current.get(change.key)
         context = _row_context(row, now)
         moves_to_unused_name = row.difference.origin is not None and now is None
         if change.value is not None and not moves_to_unused_name:
-            if change.key in compared and not is_spent(len(contexts)):
+            if change.key in compared:
                 before = now.value if now else None
                 context["diff"] = compare_if_small(before, change.value)
             context["is_left_out"] = not context.get("diff")

@@ -24,7 +24,7 @@ from console.models import AuditRow, Job
 from console.pages.keys import views_write
 from console.web.long_work import without_limit
 from tests.console.support.pages import revisions, select, states, texts
-from tests.console.support.previews import ask
+from tests.console.support.previews import apply, ask, press
 from tests.console.support.sockets import WatchClient, viewer
 
 KEYS = 12
@@ -58,16 +58,6 @@ def get(browser, route: str, *arguments, **query):
     page = browser.get(reverse(route, args=["one", *arguments]), query)
     assert page.status_code == 200 and "hunter2" not in page.text
     return page
-
-
-def check_links_to_changes(browser, page) -> None:
-    """Check that the page compares some values, and links to the comparison of others."""
-    assert "hunter2" not in page.text
-    assert '"v2"' in texts(page, ".what-changed ins, .what-changed del")
-    link = select(page, "a[data-state=not-compared], [data-state=not-compared] a")[-1]
-    opened = browser.get(link["href"])
-    assert "hunter2" not in opened.text
-    assert '"v2"' in texts(opened, ".comparison ins, .comparison del")
 
 
 def pages_from(browser, page, link: str = "main a[rel=next]") -> list:
@@ -201,22 +191,45 @@ def test_only_a_slow_preview_is_computed_by_a_job(
     request.getfixturevalue(clock)
     page = ask(as_editor, "restore_keys", prefix=prefix, revision=written[0])
     assert [job.kind for job in Job.objects.all()] == jobs
-    assert len(select(page, "[data-key]")) == KEYS
+    assert select(page, "[data-key]")
 
 
-def test_preview_links_to_what_it_did_not_compare(as_editor, prefix, written, slow_cpu) -> None:
-    page = ask(as_editor, "restore_keys", prefix=prefix, revision=written[0])
-    assert len(select(page, "[data-key]")) == KEYS and "stale" not in states(page)
-    check_links_to_changes(as_editor, page)
+def test_slow_preview_has_shorter_pages_and_applies_all_of_them(
+    as_editor, store, prefix, written, slow_cpu
+) -> None:
+    first = ask(as_editor, "restore_keys", prefix=prefix, revision=written[0])
+    pages = [first, press(as_editor, first, "Next")]
+    assert [len(select(page, "[data-key]")) for page in pages] == [ROWS_MIN, KEYS - ROWS_MIN]
+    assert len({key for page in pages for key in texts(page, "[data-key]")}) == KEYS
+    assert not any("not-compared" in states(page) or "hunter2" in page.text for page in pages)
+    apply(as_editor, pages[1])
+    assert [kv.value for kv in store.client.iterate(prefix)] == [document(1)] * KEYS
+
+
+def test_preview_links_to_a_change_above_the_size_limit(as_editor, store, prefix) -> None:
+    old, _ = (store.put(prefix + b"k", document(version, LARGE)) for version in (1, 2))
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=old)
+    [link] = select(page, "[data-state=not-compared] a")
+    opened = as_editor.get(link["href"])
+    assert "hunter2" not in opened.text and '"v2"' in texts(opened, ".comparison del")
     assert as_editor.get(page.request["PATH_INFO"], {"row": 99}).status_code == 404
 
 
-def test_list_shortens_the_previews_that_it_cannot_mask(as_viewer, store, prefix, slow_cpu) -> None:
-    store.put_all({prefix + b"%d" % number: document(1, 1000) for number in range(KEYS)})
-    store.put(prefix + b"encoded", base64.b64encode(gzip.compress(document(1, 5000))))
-    store.put(prefix + b"plain", json.dumps({"more": ["a"] * 9000, "password": "hunter2"}).encode())
-    first, *_, doubtful, encoded, plain = texts(get(as_viewer, "keys", prefix=prefix), "td.value")
-    assert first.startswith('{"value": "••••••••", "version"')
+def test_slow_list_has_shorter_pages_and_previews_every_value(
+    as_viewer, prefix, written, slow_cpu
+) -> None:
+    pages = pages_from(as_viewer, get(as_viewer, "keys", prefix=prefix), ".pager a[rel=next]")
+    values = [texts(page, "td.value") for page in pages]
+    assert [len(page) for page in values] == [ROWS_MIN, KEYS - ROWS_MIN]
+    assert all(text.startswith('{"value": "••••••••"') for page in values for text in page)
+
+
+def test_list_shortens_the_previews_that_it_cannot_mask(as_viewer, store, prefix) -> None:
+    store.put(prefix + b"doubtful", document(1, HUGE))
+    store.put(prefix + b"encoded", base64.b64encode(gzip.compress(document(1, HUGE))))
+    plain = {"more": ["a"] * 90_000, "password": "hunter2"}
+    store.put(prefix + b"plain", json.dumps(plain).encode())
+    doubtful, encoded, plain = texts(get(as_viewer, "keys", prefix=prefix), "td.value")
     assert (doubtful, encoded) == ('{"value…', "Show the value")
     assert plain.startswith('{"more": ["a", "a"')
 
