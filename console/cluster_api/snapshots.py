@@ -3,38 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import chain
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import ClusterError, Denied, cluster_errors, domain_error
 from console.cluster_api.maintenance import verified_response
 from console.cluster_api.reader import Reader
+from console.domain.backups.backup_index import IndexedKey
 from console.domain.records import Key
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.member_calls import send_to
-from kvserver.admin.snapshot_files import (
-    BackupRecord,
-    backup_record,
-    backup_records,
-    backup_status,
-)
+from kvserver.admin.snapshot_files import BackupRecord, backup_record, backup_records
 from kvserver.client import Endpoint
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.proto import rpc_pb2
 
 SNAPSHOT_SECONDS_MAX = 4 * 3600.0
 QUORUM_SECONDS_MAX = 5.0
-
-__all__ = [
-    "BackupEntry",
-    "MayBeOutdated",
-    "SnapshotStream",
-    "backup_status",
-    "key_at",
-    "keys_under",
-    "read",
-]
 
 
 class MayBeOutdated(ClusterError):
@@ -79,24 +64,11 @@ def _current_header(reader: Reader, member: Member) -> rpc_pb2.ResponseHeader:
     raise MayBeOutdated(error.code, message, error.endpoint)
 
 
-@dataclass(frozen=True, slots=True)
-class BackupEntry:
-    """One record of a snapshot file: a version of a key, or its deletion (`kv` is None).
-    A restore that raises the revision leaves a record without a key, whose `kv` is None too.
-
-    `revision_key` is the record's key in the file's database, which `key_at` accepts."""
-
-    revision_key: bytes
-    key: bytes
-    revision: int
-    kv: Key | None
-
-
-def read(path: str) -> Iterator[list[BackupEntry]]:
-    """Yield the records of a snapshot file in pages, oldest first. Raises `BackupError` if the file
-    isn't a valid snapshot, and `OSError` if it can't be read."""
+def read(path: str) -> Iterator[list[tuple[int, IndexedKey | None, bytes]]]:
+    """Yield the records of a snapshot file in pages, as `backup_index.build` takes them. Raises
+    `BackupError` if the file isn't a valid snapshot, and `OSError` if it can't be read."""
     for page in backup_records(path):
-        yield [_entry_of(record) for record in page]
+        yield [(record.revision, _indexed(record), record.kv.key) for record in page]
 
 
 def keys_under(path: str, prefix: bytes) -> Iterator[Key]:
@@ -108,8 +80,8 @@ def keys_under(path: str, prefix: bytes) -> Iterator[Key]:
         if record.kv.key.startswith(prefix)
     }
     for record in chain.from_iterable(backup_records(path)):
-        if newest.get(record.kv.key) == record.revision_key and (key := _entry_of(record).kv):
-            yield key
+        if newest.get(record.kv.key) == record.revision_key and _is_version(record):
+            yield conversion.key(record.kv, has_value=True)
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:
@@ -119,7 +91,15 @@ def key_at(path: str, revision_key: bytes) -> Key | None:
     return conversion.key(record.kv, has_value=True) if record else None
 
 
-def _entry_of(record: BackupRecord) -> BackupEntry:
-    is_version = record.kv.key and not record.is_tombstone
-    kv = conversion.key(record.kv, has_value=True) if is_version else None
-    return BackupEntry(record.revision_key, record.kv.key, record.revision, kv)
+def _is_version(record: BackupRecord) -> bool:
+    """False for a deletion, and for the record without a key that a restore leaves when it raises
+    the revision."""
+    return bool(record.kv.key) and not record.is_tombstone
+
+
+def _indexed(record: BackupRecord) -> IndexedKey | None:
+    if not _is_version(record):
+        return None
+    kv = record.kv
+    revisions = kv.create_revision, kv.mod_revision, kv.version
+    return IndexedKey(kv.key, record.revision_key, *revisions, kv.lease, len(kv.value))

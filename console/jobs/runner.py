@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Any
 
 from django.db import connections
 from django.utils.timezone import now
@@ -18,7 +17,7 @@ from console.jobs.worker import HEARTBEAT_SECONDS, KEY_WRITES, Worker, mark_inte
 from console.models import Job, PersonalCredentials
 from console.monitoring.ticker import Ticker
 
-WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
+WORKERS: dict[str, Callable[[Job], Worker]] = {
     Job.Kind.SPACE: FreeSpace,
     Job.Kind.SIZES: SizeScan,
     Job.Kind.SNAPSHOT: SnapshotJob,
@@ -73,13 +72,10 @@ def _run_in_thread(job: Job) -> None:
         connections.close_all()
 
 
-def execute(
-    pk: int, dependencies: Any = None, credentials: PersonalCredentials | None = None
-) -> None:
+def execute(pk: int, credentials: PersonalCredentials | None = None) -> None:
     """Run the job with the primary key `pk` in the calling thread.
 
-    Tests pass `dependencies` to replace the job's access to the cluster. `credentials` are the
-    personal etcd credentials of the user who started the job."""
+    `credentials` are the personal etcd credentials of the user who started the job."""
     job = Job.objects.select_related("cluster", "account").get(pk=pk)
     job.cluster.credentials = credentials
-    WORKERS[job.kind](job, dependencies).run()
+    WORKERS[job.kind](job).run()

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from math import ceil
-from typing import Any, BinaryIO, Protocol
+from typing import Any, BinaryIO
 
 from django.utils.timezone import now
 
@@ -19,7 +18,7 @@ from console.audit_log import Outcome, etcdctl_for, note, recorded
 from console.cluster_api import ClusterError, Reader, snapshot_directory
 from console.cluster_api.maintenance import hashes_now
 from console.cluster_api.saved_snapshots import KEPT, archive
-from console.cluster_api.snapshots import SnapshotStream, backup_status
+from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups.archive import ArchiveError
 from console.domain.disk_space import RESERVE_BYTES, room_in
 from console.domain.job_data import JobStep
@@ -31,38 +30,11 @@ from kvserver import backup
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.hashes import majority
 from kvserver.admin.health.model import Health
+from kvserver.admin.snapshot_files import backup_status
 from kvserver.errors import BackupError
 
 RETRY_MINUTES = 15
 FAILURES = (ClusterError, ArchiveError, BackupError, OSError)
-
-
-class Stream(Protocol):
-    cluster_id: int
-    total_bytes: int
-
-    @property
-    def sha256(self) -> str: ...
-
-    def __iter__(self) -> Iterator[bytes]: ...
-    def cancel(self) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Dependencies:
-    """The job's dependencies, which tests replace."""
-
-    choose: Callable[[], Member | None]
-    stream: Callable[[Member], Stream]
-
-
-def dependencies_for(cluster: Cluster) -> Dependencies:
-    reader = Reader(cluster)
-    return Dependencies(
-        # A cached poll may list a member that has just failed.
-        lambda: intact_source(reader, sampler.fresh(cluster).health),
-        lambda member: SnapshotStream(reader, member),
-    )
 
 
 def source(health: Health, wanted: str = "") -> Member | None:
@@ -115,9 +87,9 @@ def stages() -> list[JobStep]:
 
 
 class SnapshotJob(Worker):
-    def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
+    def __init__(self, job: Job) -> None:
         super().__init__(job)
-        self.dependencies = dependencies or dependencies_for(job.cluster)
+        self.reader = Reader(job.cluster)
         self.archive = archive()
         self.is_scheduled = job.account_name == SCHEDULE
 
@@ -171,7 +143,8 @@ class SnapshotJob(Worker):
     def _save(self, snapshot: Snapshot, save: JobStep, verify: JobStep) -> str:
         """Download and store a snapshot. Return its folder, relative to the archive."""
         cluster = self.job.cluster
-        member = self.dependencies.choose()
+        # A cached poll may list a member that has just failed.
+        member = intact_source(self.reader, sampler.fresh(cluster).health)
         if member is None:
             raise Stopped("No member responds, so no snapshot can be taken.")
         snapshot.member = member.label
@@ -197,8 +170,8 @@ class SnapshotJob(Worker):
             row.detail = f"{stream.total_bytes} bytes, sha256 {stream.sha256}"
         return folder
 
-    def _download(self, member: Member, file: BinaryIO, step: JobStep) -> Stream:
-        stream = self.dependencies.stream(member)
+    def _download(self, member: Member, file: BinaryIO, step: JobStep) -> SnapshotStream:
+        stream = SnapshotStream(self.reader, member)
         try:
             room = room_in(self.archive.directory)
             room.require(2 * stream.total_bytes)  # for the download and its copy
@@ -212,7 +185,7 @@ class SnapshotJob(Worker):
         self.finish(step, step["detail"])
         return stream
 
-    def _store(self, snapshot: Snapshot, stream: Stream, file: BinaryIO) -> str:
+    def _store(self, snapshot: Snapshot, stream: SnapshotStream, file: BinaryIO) -> str:
         folder = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
         time = snapshot.taken_at.timestamp()
         snapshot_directory.require(self.job.cluster)

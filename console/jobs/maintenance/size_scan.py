@@ -9,8 +9,7 @@ revisions again while writes wait."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Any
 
 from django.template.defaultfilters import pluralize
@@ -21,10 +20,8 @@ from console.domain.job_data import JobStep, SizesResult
 from console.domain.maintenance.prefixes import Groups, rolled_up
 from console.domain.maintenance.sizes import PrefixUsage
 from console.domain.paging import EVERYTHING
-from console.domain.records import Event, History
 from console.jobs.worker import Stopped, Worker, stage, steps_of
-from console.models import Cluster, Job, PrefixSize
-from kvserver.admin.health.model import Health
+from console.models import Job, PrefixSize
 
 KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000
@@ -35,37 +32,6 @@ PAUSE_SHARE = 0.25
 SCANS_KEPT = 5
 
 
-@dataclass(frozen=True, slots=True)
-class Dependencies:
-    """The job's dependencies, which tests replace."""
-
-    read_health: Callable[[], Health]
-    walk: Callable[[], Walk]
-    window: Callable[[], tuple[int, int]]
-    """A function that returns the cluster's newest revision and its compact revision."""
-    replay: Callable[[int, int], tuple[Iterable[Event], Callable[[], History]]]
-    """A function that takes a first and a last revision. It returns their events, and a function
-    that reports how far the events have been read."""
-    leases: Callable[[], int]
-    pause: Callable[[float], None] = time.sleep
-
-
-def dependencies_for(cluster: Cluster) -> Dependencies:
-    reader = Reader(cluster)
-
-    def replay(start: int, until: int) -> tuple[Iterable[Event], Callable[[], History]]:
-        scan = reader.scan(EVERYTHING, start=start, until=until, seconds=BLOCK_SECONDS)
-        return scan, scan.covered
-
-    return Dependencies(
-        read_health=reader.health,
-        walk=lambda: Walk(reader),
-        window=lambda: reader.retained(EVERYTHING),
-        replay=replay,
-        leases=lambda: len(reader.lease_ids()),
-    )
-
-
 def stages(*, has_history: bool = True) -> list[JobStep]:
     steps = [stage("Database files", "files"), stage("Live keys", "live")]
     if has_history:
@@ -74,9 +40,9 @@ def stages(*, has_history: bool = True) -> list[JobStep]:
 
 
 class SizeScan(Worker):
-    def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
+    def __init__(self, job: Job, reader: Reader | None = None) -> None:
         super().__init__(job)
-        self.dependencies = dependencies or dependencies_for(job.cluster)
+        self.reader = reader or Reader(job.cluster)
         self.result: SizesResult = job.result
         self.groups: Groups[PrefixUsage] = Groups(PrefixUsage, PrefixUsage.add)
 
@@ -106,7 +72,7 @@ class SizeScan(Worker):
                 raise Stopped(f"{step['member']} could not be read.") from None
 
     def _read_file_sizes(self, step: JobStep) -> None:
-        health = self.dependencies.read_health()
+        health = self.reader.health()
         self.result["members"] = [
             {
                 "label": row.member.label,
@@ -121,7 +87,7 @@ class SizeScan(Worker):
         self.finish(step, f"{answered} of {len(health.rows)} members")
 
     def _scan_live_keys(self, step: JobStep) -> None:
-        walk = self.dependencies.walk()
+        walk = Walk(self.reader)
         began = time.monotonic()
         for page in walk:
             for key in page:
@@ -131,7 +97,7 @@ class SizeScan(Worker):
             if walk.seen >= KEYS_MAX:
                 self.finish(step, f"the first {walk.seen} of {walk.total} keys: scan limit reached")
                 return
-            self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
+            time.sleep(PAUSE_SHARE * (time.monotonic() - began))
             began = time.monotonic()
         step["done"] = step["total"] = walk.seen
         self.result["revision"] = walk.revision
@@ -141,7 +107,7 @@ class SizeScan(Worker):
         self.finish(step, f"at revision {walk.revision}{passes_note}")
 
     def _scan_history(self, step: JobStep) -> None:
-        newest, compacted = self.dependencies.window()
+        newest, compacted = self.reader.retained(EVERYTHING)
         result = self.result
         result["newest"] = newest
         result["compacted"] = compacted
@@ -151,15 +117,15 @@ class SizeScan(Worker):
         first = compacted + 1
         result["read_to"] = at - 1
         while at <= newest:
-            replayed, covered = self.dependencies.replay(at, newest)
+            scan = self.reader.scan(EVERYTHING, start=at, until=newest, seconds=BLOCK_SECONDS)
             began = time.monotonic()
-            for event in replayed:
+            for event in scan:
                 self.groups.of(event.key).change(event)
                 events += 1
                 result["read_to"] = event.revision - 1
                 self.count(step, max(0, event.revision - first))
-            read_to = covered().read_to
-            if read_to < at and not covered().is_complete:
+            read_to = scan.covered().read_to
+            if read_to < at and not scan.covered().is_complete:
                 self.finish(step, f"read up to revision {at - 1} of {newest}: no response")
                 return
             result["read_to"] = read_to
@@ -167,12 +133,12 @@ class SizeScan(Worker):
             if events >= EVENTS_MAX and at <= newest:
                 self.finish(step, f"read up to revision {read_to} of {newest}: scan limit reached")
                 return
-            self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
+            time.sleep(PAUSE_SHARE * (time.monotonic() - began))
         step["done"] = step["total"]
         self.finish(step, f"{events} change{pluralize(events)} since revision {max(1, compacted)}")
 
     def _count_leases(self, step: JobStep) -> None:
-        count = self.dependencies.leases()
+        count = len(self.reader.lease_ids())
         self.result["leases"] = count
         self.finish(step, f"{count} lease{pluralize(count)}")
 

@@ -103,7 +103,7 @@ class _PlanJob(Worker):
 
     needs: ClassVar[Role] = Role.EDITOR
 
-    def __init__(self, job: Job, dependencies: Any = None) -> None:
+    def __init__(self, job: Job) -> None:
         super().__init__(job)
         self.writer = _RetryingWriter(job.cluster, job.account_name)
         self.step: JobStep = job.steps[0]

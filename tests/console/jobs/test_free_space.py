@@ -16,7 +16,7 @@ from console.domain.maintenance.plan import Sizes
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
-from console.jobs.maintenance.free_space import FULL_LEARNER, space_steps
+from console.jobs.maintenance.free_space import FULL_LEARNER, FreeSpace, space_steps
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.monitoring.sampler import Poll
 from console.pages.maintenance.job_context import job_context
@@ -116,7 +116,7 @@ def start(cluster: Cluster, operator: Account, fake: FakeCluster, **result: obje
 
 
 def run(job: Job, fake: FakeCluster) -> dict[str, str]:
-    work.execute(job.pk, fake)
+    FreeSpace(Job.objects.get(pk=job.pk), fake).run()
     job.refresh_from_db()
     return {step["member"]: step["state"] for step in job.steps}
 

@@ -17,8 +17,8 @@ from console.domain.alerts import PLANNED_CHECKS_MIN
 from console.domain.charts.series import TimeSpan
 from console.domain.maintenance.plan import Sizes
 from console.domain.roles import Role
-from console.jobs import runner, worker
-from console.jobs.maintenance.free_space import HEALTH_CHECKS_MAX, Requests, space_steps
+from console.jobs import worker
+from console.jobs.maintenance.free_space import HEALTH_CHECKS_MAX, FreeSpace, Requests, space_steps
 from console.models import Account, Cluster, Job, Sample
 from console.monitoring.recorder import planned_transfer, record
 from console.monitoring.sampler import Poll, sampler
@@ -234,7 +234,7 @@ class FakeRequests(Requests):
 def defragment(fake: FakeMembers, account: Account, member: Member, **behavior) -> Job:
     request = SimpleNamespace(cluster=fake.cluster, user=account, META={"REMOTE_ADDR": "192.0.2.1"})
     job = worker.create(request, Job.Kind.SPACE, space_steps([member]), result={"despite": ["3"]})
-    runner.execute(job.pk, FakeRequests(fake.cluster, **behavior))
+    FreeSpace(Job.objects.get(pk=job.pk), FakeRequests(fake.cluster, **behavior)).run()
     job.refresh_from_db()
     return job
 

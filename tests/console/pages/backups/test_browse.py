@@ -262,13 +262,15 @@ def test_job_that_opens_a_backup_ends_on_abort_or_console_restart(
     store.put(prefix, b"x")
     path = save_snapshot(cluster, directory)
 
-    def read_and_abort(file: str):
-        for page in snapshots.read(file):
+    def read_and_abort(file: str, read=snapshots.read):
+        for page in read(file):
             Job.objects.update(abort_asked=True)
             yield page
 
     job = jobs.create_for(cluster, olga, Job.Kind.OPEN, open_job.stages("x.db"))
-    work.execute(job.pk, open_job.Dependencies(read_and_abort))
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshots, "read", read_and_abort)
+        work.execute(job.pk)
     job.refresh_from_db()
     assert (job.state, job.detail) == ("aborted", "Stopped by request.")
     assert not index_path(path).exists()

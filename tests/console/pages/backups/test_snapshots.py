@@ -17,7 +17,7 @@ from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
-from console.cluster_api.snapshots import SnapshotStream, backup_status
+from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.roles import Role
 from console.jobs import runner as work
@@ -35,6 +35,7 @@ from console.models import (
 )
 from console.monitoring.sampler import sampler
 from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.snapshot_files import backup_status
 from kvserver.backup import open_target, read_catalog
 from kvserver.client import CallFailed
 from kvserver.errors import BackupError, Code
@@ -263,8 +264,11 @@ def save(cluster, olga, stream, **options) -> Job:
     job = jobs.create_for(cluster, account, Job.Kind.SNAPSHOT, snapshot_job.stages())
     if options.get("is_scheduled"):
         Job.objects.filter(pk=job.pk).update(account_name=snapshot_job.SCHEDULE)
-    dependencies = snapshot_job.Dependencies(lambda: member(4), lambda source: stream)
-    work.execute(job.pk, dependencies)
+    with (
+        patch.object(snapshot_job, "intact_source", lambda reader, health: member(4)),
+        patch.object(snapshot_job, "SnapshotStream", lambda reader, source: stream),
+    ):
+        work.execute(job.pk)
     job.refresh_from_db()
     return job
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.urls import reverse
@@ -25,7 +26,7 @@ from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
 from console.jobs.maintenance import size_scan as sizes_job
-from console.jobs.maintenance.size_scan import Dependencies, stages, usage_by_prefix
+from console.jobs.maintenance.size_scan import SizeScan, stages, usage_by_prefix
 from console.models import AuditRow, Job, PrefixSize, Sample
 from console.monitoring.past_samples import revisions_before, sizes_in_use
 from kvserver.admin.health.facts import Member, MemberStatus
@@ -190,19 +191,26 @@ def status(size: int = 100) -> MemberStatus:
     return MemberStatus("3.6.0", size, size // 2, 1000, 1, 2, 50, 50, 9, False, ())
 
 
-def dependencies(events: list[Event], pages: FakeReader, **more) -> Dependencies:
+class FakeScan(list):
+    def __init__(self, events, covered) -> None:
+        super().__init__(events)
+        self.covered = covered
+
+
+def reader_of(events: list[Event], pages: FakeReader, **more) -> SimpleNamespace:
     healthy = health_of([Member(1, "m1", False, (), status(), reached_at="http://m1:1")])
 
     def replay(start: int, until: int):
         return events, lambda: History((), start, 0, until, until, 0, True)
 
-    return Dependencies(
-        read_health=lambda: healthy,
-        walk=lambda: Walk(pages),
-        window=lambda: (9, 1),
-        replay=more.get("replay", replay),
-        leases=more.get("leases", lambda: 3),
-        pause=lambda seconds: None,
+    return SimpleNamespace(
+        health=lambda: healthy,
+        _range=pages._range,
+        retained=lambda keys: (9, 1),
+        scan=lambda keys, start, until, seconds: FakeScan(
+            *more.get("replay", replay)(start, until)
+        ),
+        lease_ids=lambda: range(more.get("leases", 3)),
     )
 
 
@@ -212,9 +220,9 @@ def olga(cluster):
     return make_account("olga", cluster, Role.OPERATOR)
 
 
-def scan(cluster, olga, dependencies: Dependencies) -> Job:
+def scan(cluster, olga, reader) -> Job:
     job = jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
-    work.execute(job.pk, dependencies)
+    SizeScan(job, reader).run()
     job.refresh_from_db()
     return job
 
@@ -224,7 +232,7 @@ EVENTS = history([(b"/a/x", b"1"), (b"/a/x", b"22"), (b"/b/y", b"1"), (b"/b/y", 
 
 def test_size_analysis_job_stores_its_totals(cluster, olga) -> None:
     pages = FakeReader({b"/a/x": b"22", b"plain": b"1"})
-    job = scan(cluster, olga, dependencies(EVENTS, pages))
+    job = scan(cluster, olga, reader_of(EVENTS, pages))
     assert job.state == "done"
     assert [step["state"] for step in job.steps] == ["done"] * 4
     sums = usage_by_prefix(job, 1)
@@ -248,7 +256,7 @@ def test_stopped_size_analysis_shows_its_partial_result(cluster, olga, monkeypat
         return real(*keys, **options)
 
     pages._range = stopping
-    job = scan(cluster, olga, dependencies(EVENTS, pages))
+    job = scan(cluster, olga, reader_of(EVENTS, pages))
     assert job.state == "aborted"
     assert [step["state"] for step in job.steps] == ["done", "aborted", "not run", "not run"]
     assert 0 < usage_by_prefix(job, 0)[b""].live_keys < 2500
@@ -257,7 +265,7 @@ def test_stopped_size_analysis_shows_its_partial_result(cluster, olga, monkeypat
 
 
 def test_size_analysis_names_one_lease_in_the_singular(cluster, olga) -> None:
-    job = scan(cluster, olga, dependencies([], FakeReader({}), leases=lambda: 1))
+    job = scan(cluster, olga, reader_of([], FakeReader({}), leases=1))
     assert job.steps[-1]["detail"] == "1 lease"
 
 
@@ -265,7 +273,7 @@ def test_unreachable_cluster_ends_the_size_analysis_with_an_error(cluster, olga)
     def gone(start: int, until: int):
         raise ClusterError("UNAVAILABLE", "connection refused", "e")
 
-    job = scan(cluster, olga, dependencies(EVENTS, FakeReader({b"a": b"1"}), replay=gone))
+    job = scan(cluster, olga, reader_of(EVENTS, FakeReader({b"a": b"1"}), replay=gone))
     assert (job.state, job.steps[2]["state"]) == ("stopped", "failed")
     assert job.steps[2]["detail"] == "connection refused"
     assert usage_by_prefix(job, 0)[b""].live_keys == 1
@@ -275,7 +283,7 @@ def test_size_analysis_ends_if_reading_the_history_makes_no_progress(cluster, ol
     def silent(start: int, until: int):
         return [], lambda: History((), start, 0, start - 1, until, 0, False)
 
-    job = scan(cluster, olga, dependencies([], FakeReader({}), replay=silent))
+    job = scan(cluster, olga, reader_of([], FakeReader({}), replay=silent))
     assert job.state == "done"
     assert numbers(job.steps[2]["detail"]) == [1, 9]
 
@@ -289,7 +297,7 @@ def test_size_analysis_reads_the_history_in_several_requests_without_gaps(cluste
         events = [event for event in EVENTS if start <= event.revision <= read_to]
         return events, lambda: History((), start, 0, read_to, until, 0, read_to == until)
 
-    job = scan(cluster, olga, dependencies([], FakeReader({}), replay=blocks))
+    job = scan(cluster, olga, reader_of([], FakeReader({}), replay=blocks))
     assert requests == [2, 5, 8]
     assert usage_by_prefix(job, 0)[b""].writes == len(EVENTS)
     assert job.result["read_to"] == 9
@@ -300,7 +308,7 @@ def test_size_analysis_stays_within_its_limits_and_says_when_it_reached_them(
 ) -> None:
     monkeypatch.setattr(sizes_job, "KEYS_MAX", 100)
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
-    job = scan(cluster, olga, dependencies(EVENTS, pages))
+    job = scan(cluster, olga, reader_of(EVENTS, pages))
     assert numbers(job.steps[1]["detail"]) == [100, 2500]
     page = browser_of(olga).get(reverse("sizes", args=["one"]))
     assert "partly-scanned" in states(page)
@@ -311,7 +319,7 @@ def test_sizes_page_says_why_deeper_prefixes_are_missing(
     cluster, olga, folders, is_shallow
 ) -> None:
     pages = FakeReader({b"/wide/%d/key" % number: b"x" for number in range(folders)})
-    scan(cluster, olga, dependencies([], pages))
+    scan(cluster, olga, reader_of([], pages))
     page = browser_of(olga).get(reverse("sizes", args=["one"]))
     assert ("shallow" in states(page)) == is_shallow
 
@@ -337,7 +345,7 @@ def test_size_analysis_can_run_during_a_defragmentation(cluster, olga) -> None:
 
 def test_results_of_old_size_analyses_are_deleted(cluster, olga) -> None:
     scans = [
-        scan(cluster, olga, dependencies(EVENTS, FakeReader({})))
+        scan(cluster, olga, reader_of(EVENTS, FakeReader({})))
         for _ in range(sizes_job.SCANS_KEPT + 2)
     ]
     kept = set(PrefixSize.objects.values_list("job_id", flat=True))
@@ -400,13 +408,13 @@ def test_paged_key_scan_returns_all_keys_of_a_real_member(cluster, store, prefix
 
 
 def test_sizes_page_shows_a_forecast_from_earlier_scans(cluster, olga) -> None:
-    first = scan(cluster, olga, dependencies(EVENTS, FakeReader({})))
+    first = scan(cluster, olga, reader_of(EVENTS, FakeReader({})))
     url = reverse("sizes", args=["one"])
     assert "no-forecast" in states(browser_of(olga).get(url))
     first.started_at -= timedelta(days=2)
     first.result["members"][0]["in_use"] = 30
     first.save()
-    scan(cluster, olga, dependencies(EVENTS, FakeReader({})))  # 50 in use of 1000
+    scan(cluster, olga, reader_of(EVENTS, FakeReader({})))  # 50 in use of 1000
     page = browser_of(olga).get(url)
     assert fact(page, "daily-growth") in ("9 B", "10 B")
     assert 90 <= counts(page)["days-left"] <= 110
