@@ -8,14 +8,13 @@ without a slash is in the group of the empty prefix.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
+
+from console.domain.maintenance.sizes import PrefixUsage
 
 SEPARATOR = b"/"
 DEPTH_MAX = 4
 GROUPS_MAX = 2_000
 """The maximum number of prefix groups. Beyond it, keys are grouped by shorter prefixes."""
-
-Sum = TypeVar("Sum")
 
 
 def group_of(key: bytes, depth: int) -> bytes:
@@ -31,52 +30,38 @@ def group_of(key: bytes, depth: int) -> bytes:
     return key[:end]
 
 
-class Groups(Generic[Sum]):
-    """Statistics summed by key prefix. If there are too many prefixes, shorter ones are used.
-    `merge(into, other)` adds one sum to another."""
+class Groups:
+    """Statistics summed by key prefix. If there are too many prefixes, shorter ones are used."""
 
-    def __init__(
-        self,
-        new: Callable[[], Sum],
-        merge: Callable[[Sum, Sum], None],
-        *,
-        depth: int = DEPTH_MAX,
-        groups_max: int = GROUPS_MAX,
-    ) -> None:
-        self._new = new
-        self._merge = merge
-        self._groups_max = groups_max
-        self.depth = depth
-        self.sums: dict[bytes, Sum] = {}
+    def __init__(self) -> None:
+        self.depth = DEPTH_MAX
+        self.sums: dict[bytes, PrefixUsage] = {}
 
-    def of(self, key: bytes) -> Sum:
+    def of(self, key: bytes) -> PrefixUsage:
         """Return the statistics object for the key's prefix. Callers must not keep it, because a
         later call may merge it with others."""
         group = group_of(key, self.depth)
         group_sum = self.sums.get(group)
         if group_sum is None:
-            while len(self.sums) >= self._groups_max and self.depth:
-                self.sums = rolled_up(self.sums, self.depth - 1, self._new, self._merge)
+            while len(self.sums) >= GROUPS_MAX and self.depth:
+                self.sums = rolled_up(self.sums, self.depth - 1)
                 self.depth -= 1
                 group = group_of(key, self.depth)
-            group_sum = self.sums.setdefault(group, self._new())
+            group_sum = self.sums.setdefault(group, PrefixUsage())
         return group_sum
 
 
-def rolled_up(
-    sums: dict[bytes, Sum], depth: int, new: Callable[[], Sum], merge: Callable[[Sum, Sum], None]
-) -> dict[bytes, Sum]:
-    """Regroup statistics by shorter key prefixes, of `depth` path segments. `new` creates an empty
-    statistics object, and `merge` adds one to another."""
-    coarse: dict[bytes, Sum] = {}
+def rolled_up(sums: dict[bytes, PrefixUsage], depth: int) -> dict[bytes, PrefixUsage]:
+    """Regroup statistics by shorter key prefixes, of `depth` path segments."""
+    coarse: dict[bytes, PrefixUsage] = {}
     for group, group_sum in sums.items():
-        merge(coarse.setdefault(group_of(group, depth), new()), group_sum)
+        coarse.setdefault(group_of(group, depth), PrefixUsage()).add(group_sum)
     return coarse
 
 
 def largest(
-    sums: dict[bytes, Sum], by: Callable[[Sum], int], count: int
-) -> list[tuple[bytes, Sum]]:
-    """Return the `count` (prefix, sum) pairs with the largest `by(sum)`, the largest first."""
+    sums: dict[bytes, PrefixUsage], by: Callable[[PrefixUsage], int]
+) -> list[tuple[bytes, PrefixUsage]]:
+    """Return the (prefix, sum) pairs, the largest `by(sum)` first."""
     prefixes = sorted(sums, key=lambda prefix: (-by(sums[prefix]), prefix))
-    return [(prefix, sums[prefix]) for prefix in prefixes[:count]]
+    return [(prefix, sums[prefix]) for prefix in prefixes]

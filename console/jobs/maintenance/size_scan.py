@@ -44,7 +44,7 @@ class SizeScan(Worker):
         super().__init__(job)
         self.reader = reader or Reader(job.cluster)
         self.result: SizesResult = job.result
-        self.groups: Groups[PrefixUsage] = Groups(PrefixUsage, PrefixUsage.add)
+        self.groups = Groups()
 
     def work(self) -> str:
         try:
@@ -165,4 +165,4 @@ def usage_by_prefix(job: Job, depth: int) -> dict[bytes, PrefixUsage]:
     for row in PrefixSize.objects.filter(job=job):
         values: dict[str, Any] = {name: getattr(row, name) for name in FIELDS}
         measured[bytes(row.prefix)] = PrefixUsage(**values)
-    return rolled_up(measured, depth, PrefixUsage, PrefixUsage.add)
+    return rolled_up(measured, depth)

@@ -100,7 +100,7 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     sort = sort if sort in sorts else "all"
     groups = usage_by_prefix(scan, depth)
     _, sort_key = SORTS[sort]
-    sorted_groups = largest(groups, sort_key, len(groups))
+    sorted_groups = largest(groups, sort_key)
     overall = total(groups.values())
     group_bytes_max = max((usage.all_bytes for usage in groups.values()), default=0)
     files = [
@@ -110,7 +110,7 @@ def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     read_to = result.get("read_to", 0)
     newest = result.get("newest", 0)
     compacted = result.get("compacted", 0)
-    groups_by_size = largest(groups, lambda usage: usage.all_bytes, len(groups))
+    groups_by_size = largest(groups, lambda usage: usage.all_bytes)
     lacks_only_history = scan.state == Job.State.DONE and not (has_history or has_unread_keys)
     found = findings(
         files, groups_by_size, max(0, newest - compacted), lacks_only_history=lacks_only_history
