@@ -13,9 +13,8 @@ from console.jobs.backups.snapshot_job import SnapshotJob
 from console.jobs.maintenance.free_space import FreeSpace
 from console.jobs.maintenance.size_scan import SizeScan
 from console.jobs.transfer.write_job import CompareJob, WriteJob
-from console.jobs.worker import HEARTBEAT_SECONDS, KEY_WRITES, Worker, mark_interrupted
+from console.jobs.worker import KEY_WRITES, Worker, mark_interrupted
 from console.models import Job, PersonalCredentials
-from console.monitoring.ticker import Ticker
 
 WORKERS: dict[str, Callable[[Job], Worker]] = {
     Job.Kind.SPACE: FreeSpace,
@@ -46,15 +45,10 @@ def launch_and_wait(job: Job) -> None:
         thread.join(WAIT_SECONDS)
 
 
-def heartbeats() -> Ticker:
-    """Return the ticker that records heartbeats for this process's jobs, so that a job with a slow
-    step isn't marked as interrupted."""
-
-    def record() -> None:
-        if _running:
-            Job.objects.filter(pk__in=_running.copy()).update(heartbeat_at=now())
-
-    return Ticker("job heartbeats", lambda: HEARTBEAT_SECONDS, record)
+def record_heartbeats() -> None:
+    """Keep this process's jobs from being marked as interrupted during a slow step."""
+    if _running:
+        Job.objects.filter(pk__in=_running.copy()).update(heartbeat_at=now())
 
 
 def interrupt_all() -> None:

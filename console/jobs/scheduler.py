@@ -22,9 +22,8 @@ from console.jobs.backups import snapshot_job
 from console.jobs.transfer.plan import remove_old_plans
 from console.jobs.worker import create_for
 from console.models import Account, Cluster, Job, SnapshotSchedule
-from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
+from console.monitoring.background import CLOCK_SKEW_MAX, lease
 from console.monitoring.scheduled_snapshots import SCHEDULE
-from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 5.0
 BUSY_RETRY_SECONDS = 60.0
@@ -32,23 +31,19 @@ BUSY_RETRY_SECONDS = 60.0
 log = logging.getLogger(__name__)
 
 
-def scheduler() -> Ticker:
-    """Return the periodic task that starts scheduled snapshots and deletes expired files."""
-
-    def run_tasks() -> None:
-        # Don't mark jobs right after getting the lease: after a database outage, running jobs
-        # need time to record a heartbeat again.
-        if lease.held_seconds > 3 * worker.HEARTBEAT_SECONDS:
-            worker.mark_interrupted(older_than_seconds=worker.SILENT_SECONDS_MAX)
-        snapshot_job.discard_unfinished()
-        start_due_snapshots()
-        remove_expired_uploads()
-        partial_uploads.remove_abandoned()
-        remove_old_plans()
-        for cluster in Cluster.objects.filter(etcd_cluster_id=""):
-            clients.store_id(cluster)
-
-    return exclusive("scheduler", lambda: TICK_SECONDS, run_tasks)
+def run_tasks() -> None:
+    """Start scheduled snapshots and delete expired files."""
+    # Don't mark jobs right after getting the lease: after a database outage, running jobs
+    # need time to record a heartbeat again.
+    if lease.held_seconds > 3 * worker.HEARTBEAT_SECONDS:
+        worker.mark_interrupted(older_than_seconds=worker.SILENT_SECONDS_MAX)
+    snapshot_job.discard_unfinished()
+    start_due_snapshots()
+    remove_expired_uploads()
+    partial_uploads.remove_abandoned()
+    remove_old_plans()
+    for cluster in Cluster.objects.filter(etcd_cluster_id=""):
+        clients.store_id(cluster)
 
 
 def remove_expired_uploads(at: datetime | None = None) -> int:

@@ -43,14 +43,12 @@ from console.models import (
     SnapshotSchedule,
 )
 from console.monitoring.background import (
-    exclusive,
     have_tasks_succeeded,
     stalled_tasks,
 )
 from console.monitoring.continuous_backup import LAGGING, backup_state
 from console.monitoring.sampler import sampler
 from console.monitoring.scheduled_snapshots import schedule_state, verify_newest
-from console.monitoring.ticker import Ticker
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.model import Severity
 
@@ -64,14 +62,6 @@ WARM_UP = timedelta(seconds=30)
 """How long a process must poll a cluster to find every problem. For example, only several polls
 show that a member's log has stopped."""
 RETENTION = timedelta(days=90)
-
-
-def alert_checks() -> Ticker:
-    return exclusive("alerts", lambda: CHECK_SECONDS, check_clusters)
-
-
-def backup_checks() -> Ticker:
-    return exclusive("backup checks", lambda: BACKUP_CHECK_SECONDS, check_backups)
 
 
 def check_clusters() -> None:

@@ -101,10 +101,6 @@ class Lease:
 lease = Lease()
 
 
-def lease_renewal() -> Ticker:
-    return Ticker("lease", lambda: RENEW_SECONDS, lease.renew)
-
-
 def exclusive(name: str, seconds: Callable[[], float], task: Callable[[], None]) -> Ticker:
     """Create a `Ticker` whose task runs only in the process that holds the lease."""
     _tasks.add(name)

@@ -28,7 +28,6 @@ from console.encryption import SecretLost, decrypt
 from console.models import Alert, Delivery, NotificationTarget, Silence
 from console.monitoring.alerts import check_console
 from console.monitoring.senders import SendError, send
-from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 3.0
 ATTEMPT_TIMEOUT = timedelta(seconds=60)
@@ -61,10 +60,6 @@ class Dispatcher:
         for pk in set(due_messages().values_list("recipient", flat=True)) - self.threads.keys():
             self.threads[pk] = Thread(target=_send_due, args=[pk], name="delivery", daemon=True)
             self.threads[pk].start()
-
-
-def alert_deliveries() -> Ticker:
-    return Ticker("deliveries", lambda: TICK_SECONDS, Dispatcher())
 
 
 def queue_messages() -> None:

@@ -17,14 +17,13 @@ from django.db import OperationalError
 from console.cluster_api.client_pool import clients
 from console.domain.disk_space import reserve_on_disks_of
 from console.encryption import SecretLost, decrypt, encrypt
-from console.jobs import runner
+from console.jobs import runner, scheduler, worker
 from console.jobs.backups.continuous import ContinuousBackups
-from console.jobs.scheduler import scheduler
 from console.models import LOCAL, Cluster
-from console.monitoring.alerts import alert_checks, backup_checks
-from console.monitoring.background import exclusive, lease, lease_renewal
-from console.monitoring.deliveries import alert_deliveries
+from console.monitoring import alerts, deliveries
+from console.monitoring.background import RENEW_SECONDS, exclusive, lease
 from console.monitoring.recorder import health_polls, recorder
+from console.monitoring.ticker import Ticker
 from console.serving.application import create_application
 from console.serving.database_record import record_database
 from console.serving.early_databases import convert_early_database
@@ -84,15 +83,15 @@ class BackgroundTasks:
     def __init__(self) -> None:
         self._while_running = ExitStack()
         self._tickers = (
-            lease_renewal(),
-            runner.heartbeats(),
-            scheduler(),
+            Ticker("lease", lambda: RENEW_SECONDS, lease.renew),
+            Ticker("job heartbeats", lambda: worker.HEARTBEAT_SECONDS, runner.record_heartbeats),
+            exclusive("scheduler", lambda: scheduler.TICK_SECONDS, scheduler.run_tasks),
             ContinuousBackups(),
             recorder(),
             health_polls(),
-            alert_checks(),
-            backup_checks(),
-            alert_deliveries(),
+            exclusive("alerts", lambda: alerts.CHECK_SECONDS, alerts.check_clusters),
+            exclusive("backup checks", lambda: alerts.BACKUP_CHECK_SECONDS, alerts.check_backups),
+            Ticker("deliveries", lambda: deliveries.TICK_SECONDS, deliveries.Dispatcher()),
             exclusive("certificates", lambda: CERTIFICATES_RELOAD_SECONDS, read_certificates),
         )
 
