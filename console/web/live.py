@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from importlib import import_module
 from io import BytesIO
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
@@ -21,9 +20,10 @@ from channels.db import database_sync_to_async
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 from django.contrib.auth import get_user
+from django.contrib.sessions.backends.db import SessionStore
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpRequest
-from django.http.request import validate_host
+from django.http.request import split_domain_port, validate_host
 from django.utils import timezone
 
 from console.cluster_api.personal_credentials import recall
@@ -60,7 +60,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         timezone.activate(zone_of(self.scope["cookies"]))  # the tasks inherit it
         self._tasks = [
             asyncio.create_task(self._close_on_error(self.run())),
-            self._start_access_rechecks(),
+            asyncio.create_task(self._close_on_error(self._recheck_access())),
         ]
 
     async def disconnect(self, code: int) -> None:
@@ -73,16 +73,12 @@ class LiveConsumer(AsyncWebsocketConsumer):
     async def run(self) -> None:
         raise NotImplementedError
 
-    def _start_access_rechecks(self) -> asyncio.Task[None]:
-        async def loop() -> None:
-            while True:
-                await asyncio.sleep(RECHECK_SECONDS)
-                refusal = await self._check_access()
-                if refusal:
-                    await self.close(refusal)
-                    return
-
-        return asyncio.create_task(self._close_on_error(loop()))
+    async def _recheck_access(self) -> None:
+        while True:
+            await asyncio.sleep(RECHECK_SECONDS)
+            if refusal := await self._check_access():
+                await self.close(refusal)
+                return
 
     async def _close_on_error(self, work: Any) -> None:
         """Await `work`, and close the socket if it fails. The browser then reconnects."""
@@ -132,7 +128,7 @@ def admit(session_key: str | None, slug: str, needs: Role) -> tuple[int | None, 
     if role is None or role < needs:
         return CLOSE_FORBIDDEN, None
     if cluster is not None and cluster.asks_sign_in:
-        cluster.credentials = recall(session_of(session_key), cluster)
+        cluster.credentials = recall(SessionStore(session_key), cluster)
         if cluster.credentials is None:
             return CLOSE_SIGN_IN, None
     return None, cluster
@@ -144,13 +140,9 @@ def account_of(session_key: str | None) -> Account | None:
     if not session_key:
         return None
     request = HttpRequest()
-    request.session = session_of(session_key)
+    request.session = SessionStore(session_key)
     account = get_user(request)
     return account if isinstance(account, Account) else None
-
-
-def session_of(session_key: str | None) -> Any:
-    return import_module(settings.SESSION_ENGINE).SessionStore(session_key)
 
 
 def is_trusted_origin(scope: dict[str, Any]) -> bool:
@@ -161,14 +153,6 @@ def is_trusted_origin(scope: dict[str, Any]) -> bool:
     if origin in settings.CSRF_TRUSTED_ORIGINS:
         return True
     host = urlsplit(origin).netloc
-    allowed = settings.ALLOWED_HOSTS
-    return (
-        bool(host) and host == headers.get(b"host") and validate_host(_without_port(host), allowed)
-    )
-
-
-def _without_port(netloc: str) -> str:
-    """Strip the port from `netloc`, for comparison with ALLOWED_HOSTS."""
-    if netloc.endswith("]"):  # an IPv6 address without a port
-        return netloc
-    return netloc.rsplit(":", 1)[0]
+    domain, _ = split_domain_port(host)
+    is_allowed = validate_host(domain, settings.ALLOWED_HOSTS)
+    return bool(host) and host == headers.get(b"host") and is_allowed

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from django.contrib.sessions.backends.db import SessionStore
 
 from console.cluster_api.personal_credentials import forget, recall, remember
 from console.models import Cluster, EtcdSignIn, PersonalCredentials
-from console.web.live import session_of
 
 CREDENTIALS = PersonalCredentials("vera", "a password")
 
@@ -14,24 +14,24 @@ CREDENTIALS = PersonalCredentials("vera", "a password")
 @pytest.fixture
 def key(cluster: Cluster) -> str:
     """The key of a session that has signed in to the cluster."""
-    session = session_of(None)
+    session = SessionStore(None)
     session.create()
     remember(session, cluster, CREDENTIALS)
     return str(session.session_key)
 
 
 def test_slow_request_does_not_undo_a_sign_out_of_etcd(key: str, cluster: Cluster) -> None:
-    slow = session_of(key)
+    slow = SessionStore(key)
     slow["cluster"] = "two"
     assert recall(slow, cluster) == CREDENTIALS
-    forget(session_of(key), cluster)
+    forget(SessionStore(key), cluster)
     slow.save()
-    assert recall(session_of(key), cluster) is None
+    assert recall(SessionStore(key), cluster) is None
 
 
 def test_credentials_are_deleted_with_their_session(key: str) -> None:
     assert EtcdSignIn.objects.exists()
-    session_of(key).flush()
+    SessionStore(key).flush()
     assert not EtcdSignIn.objects.exists()
 
 
