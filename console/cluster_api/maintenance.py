@@ -15,10 +15,10 @@ from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from console.domain.maintenance.plan import Sizes
-from kvserver.admin.fan_out import EndpointResult, fan_out
-from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.fan_out import EndpointResult
+from kvserver.admin.health.facts import Member
 from kvserver.admin.health.hashes import MemberHash, current_hashes
-from kvserver.admin.health.member_calls import send_to, wrong_member
+from kvserver.admin.health.member_calls import send_to
 from kvserver.admin.health.metrics import DEFRAGMENTED, read_metrics
 from kvserver.admin.health.model import Health
 from kvserver.admin.health.observer import status_of
@@ -47,7 +47,7 @@ def defragment(
     `report` receives the progress, from 0 to 1; only Keydeck members provide it. Raises
     `ClusterError` if a call fails or a different member responds."""
     endpoint = Endpoint.parse(member.reached_at)
-    verify_member(writer, endpoint, member)
+    verified_response(writer, member)
     if compacted:
         # A member rejects a repeated compaction only after it has finished the first
         # (spec/kv.md Z4), so this call waits for that.
@@ -61,23 +61,17 @@ def defragment(
                     report(copied_fraction)
         call.result()
     try:
-        return Sizes.of(verify_member(writer, endpoint, member))
+        return Sizes.of(status_of(verified_response(writer, member)))
     except ClusterError:
         return None
 
 
-def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus:
-    """Check that `endpoint` still belongs to `member`, and return its status. Raises `ClusterError`
-    if another member responds."""
-    return status_of(verified_response(reader, endpoint, member))
-
-
-def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc_pb2.StatusResponse:
-    """Return the Status response of `endpoint`. Raises `ClusterError` if the call fails or the
-    response isn't from `member`."""
-    [answer] = fan_out(
+def verified_response(reader: Reader, member: Member) -> rpc_pb2.StatusResponse:
+    """Return the Status response of `member`. Raises `ClusterError` if the call fails or the
+    response is from another member."""
+    [answer] = send_to(
         reader._client,
-        [endpoint],
+        [member],
         lambda stubs: stubs.maintenance.Status,
         rpc_pb2.StatusRequest(),
         STATUS_SECONDS * 2,
@@ -85,9 +79,6 @@ def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc
     if answer.response is None:
         assert answer.failure is not None
         raise domain_error(answer.failure)
-    if answer.response.header.member_id != member.id:
-        message = wrong_member(member, answer.response.header.member_id)
-        raise ClusterError("FAILED_PRECONDITION", message, str(endpoint))
     return answer.response
 
 

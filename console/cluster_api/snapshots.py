@@ -32,7 +32,7 @@ class SnapshotStream(SnapshotDownload):
 
     def __init__(self, reader: Reader, member: Member, *, allows_outdated: bool = False) -> None:
         endpoint = Endpoint.parse(member.reached_at)
-        header = verified_response(reader, endpoint, member).header
+        header = verified_response(reader, member).header
         if not allows_outdated:
             header = _current_header(reader, member)
         self.cluster_id = header.cluster_id

@@ -191,7 +191,7 @@ class FakeClient:
 def read(blobs: list[bytes], fails: Exception | None = None) -> tuple[bytes, SnapshotStream]:
     status = rpc_pb2.StatusResponse(header=rpc_pb2.ResponseHeader(member_id=4, revision=9))
     results = [SimpleNamespace(response=status, failure=None)]
-    with patch("console.cluster_api.maintenance.fan_out", return_value=results):
+    with patch("console.cluster_api.maintenance.send_to", return_value=results):
         stream = SnapshotStream(
             SimpleNamespace(_client=FakeClient(blobs, fails)), member(4), allows_outdated=True
         )
