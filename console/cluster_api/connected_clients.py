@@ -17,18 +17,8 @@ from kvserver.admin.health.facts import Member
 from kvserver.admin.last_use import LastUses
 from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code, UserEmpty
-from kvserver.proto.clients_pb2 import BusyKey, ConnectedClient
-
-__all__ = [
-    "BusyKey",
-    "ConnectedClient",
-    "busy_keys",
-    "cancel_watch",
-    "connected_clients",
-    "disconnect",
-    "last_uses",
-    "missing_members",
-]
+from kvserver.proto.clients_pb2 import BusyKey as BusyKey
+from kvserver.proto.clients_pb2 import ConnectedClient
 
 CALL_SECONDS = 5.0
 

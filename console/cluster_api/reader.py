@@ -316,17 +316,10 @@ class Reader:
         range that the etcd user may read."""
         return self._read(lambda client: compact_revision(client, keys.start, newest, READ_SECONDS))
 
-    def feed(
-        self,
-        starts: Iterable[tuple[KeyRange, int]],
-        *,
-        puts: bool,
-        deletes: bool,
-        **feed_options: Any,
-    ) -> Feed:
-        """Create a live watch of the key ranges in `starts`, each with its start revision. The
+    def feed(self, starts: Iterable[tuple[KeyRange, int]], **options: Any) -> Feed:
+        """Create a live watch of the key ranges in `starts`, with the `options` of `feed_of`. The
         caller starts and closes the watch."""
-        return feed_of(self._client, starts, puts=puts, deletes=deletes, **feed_options)
+        return feed_of(self._client, starts, **options)
 
     def lease_time(self, lease: int, *, has_keys: bool = False) -> LeaseTime:
         answer = self._read(lambda client: client.get_lease(lease, keys=has_keys))

@@ -152,7 +152,7 @@ class Etcdctl:
 
         Each value is replaced by its size, because readers of the audit log may not have access to
         the cluster, and because the log must not preserve values that are deleted later."""
-        supported = [guard for guard in txn.guards if _is_supported(guard)]
+        supported = [guard for guard in txn.guards if not guard.end]
         lines = [
             f"{self._command_prefix()} txn <<'END'",
             *map(_compare_line, supported),
@@ -170,10 +170,6 @@ class Etcdctl:
 OMITTED_COMPARES = (
     "# etcdctl cannot compare ranges or leases, so this checks less than the console does"
 )
-
-
-def _is_supported(guard: Compare) -> bool:
-    return not guard.end and guard.target != "lease"
 
 
 def _read_flags(revision: int, consistency: str) -> list[str]:
@@ -201,12 +197,7 @@ def _operation_line(operation: Operation) -> str:
         flags += _end_of_flags(operation.key)
         operands = go_string(operation.key), _size_placeholder(operation.value)
         return " ".join(["put", *flags, *operands])
-    flags = []
-    if isinstance(operation, Get):
-        if operation.limit:
-            flags.append(f"--limit={operation.limit}")
-        if operation.keys_only:
-            flags.append("--keys-only")
+    flags = ["--keys-only"] if isinstance(operation, Get) and operation.keys_only else []
     bounds = [operation.key]
     if operation.end == FROM_NUL:
         flags.append("--from-key")
