@@ -103,7 +103,7 @@ TEMPLATES = [
                 "django.templatetags.static",
                 "console.templatetags.console",
                 "console.templatetags.key_rows",
-                "console.templatetags.prose",
+                "console.templatetags.users",
             ],
         },
     }

@@ -59,7 +59,7 @@ register.filter(bytesize)
 register.filter(show)
 register.filter(endpoints_to_add)
 register.filter("shell_word", stringfilter(shlex.quote))
-register.simple_tag(describe_range, name="range_words")
+register.filter("interval", describe_range)
 
 
 @register.inclusion_tag("_field.html")
@@ -101,7 +101,6 @@ def confirmed(context: Context, form: Form) -> SafeString:
     return format_html_join("", '<input type="hidden" name="{}" value="{}">', pairs)
 
 
-@register.filter
 def highlight(found: Excerpt, is_value: bool = False) -> SafeString:
     """The text around a match, with the match marked. The lines of a value are joined."""
 
@@ -475,6 +474,12 @@ def undo_url(tags: str) -> str:
         if tag.startswith("undo:"):
             return tag.removeprefix("undo:")
     return ""
+
+
+@register.filter
+def code_spans(text: str) -> SafeString:
+    """Show each part of a text that is between backticks as code."""
+    return mark_safe(re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text)))
 
 
 @register.filter

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django import template
 
-from console.domain.byte_text import describe_range, show
+from console.domain.byte_text import show
 from console.domain.users.directory import EtcdRole, Permission
 from console.domain.users.lint import unusual_range
 from console.domain.users.shapes import shape_fields
@@ -22,12 +22,6 @@ register.simple_tag(access_url)
 def name(text: str) -> str:
     """Format a user or role name with escapes for invisible characters. The result is not HTML."""
     return show(text.encode())
-
-
-@register.filter
-def interval(span: KeyRange) -> str:
-    """A range as text, for example `under /config/`. A single key is shown as it is."""
-    return describe_range(span)
 
 
 @register.filter
