@@ -84,6 +84,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
         "help": help_of(match.url_name or "", match.func.__module__) if match else (),
         "guide_url": guide_of(match.url_name or "", match.func.__module__) if match else "",
         "sso_name": settings.OIDC_NAME if settings.OIDC_ISSUER else "",
+        "is_dialog": request.headers.get("HX-Target") == "dialog",
         "reload_path": reload_path(request) if request.method == "POST" else "",
     }
     account = getattr(request, "user", None)
@@ -154,8 +155,3 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
         if account.is_admin or route != "audit"
     ]
     return [*groups, Group("Console", tuple(console))]
-
-
-def is_dialog(request: HttpRequest) -> bool:
-    """Whether htmx will show the response in a dialog, instead of as a whole page."""
-    return request.headers.get("HX-Target") == "dialog"

@@ -40,7 +40,7 @@ from console.pages.keys.writes import (
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, lease_id, list_url, number_of
-from console.web.layout import is_dialog, page_context
+from console.web.layout import page_context
 from console.web.long_work import without_limit
 from kvserver.admin.values.secret_masks import has_secrets
 from kvserver.admin.values.value_check import apparent_format, check, format_of
@@ -251,9 +251,7 @@ def delete_key(request: WriteRequest) -> HttpResponse:
         current, _ = request.reader.key(name)
     if current is None:
         return render(request, "keys/absent.html", page, status=404)
-    context = {**page, "found": current, "is_dialog": is_dialog(request)}
-    template = "keys/_delete.html" if is_dialog(request) else "keys/delete.html"
-    return render(request, template, context)
+    return render(request, "keys/delete.html", page | {"found": current})
 
 
 def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any]) -> HttpResponse:

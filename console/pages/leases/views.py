@@ -27,7 +27,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow, write_limits
 from console.web.errors import attempt, cluster_error, form_again
 from console.web.forms import DurationField, Form, KeyField, LeaseField
 from console.web.key_urls import bytes_of, lease_id
-from console.web.layout import is_dialog, page_context
+from console.web.layout import page_context
 from console.web.pager import paginate
 from kvserver.admin.locks import Participant, TooManyLeases, lock_name
 from kvserver.client.key_ranges import one_key
@@ -171,13 +171,11 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
         if form.is_valid() and form.cleaned_data["keys"] == context["digest"]:
             return _revoke(request, lease_time)
     context |= {
-        "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
         "locks": [name for key in lease_time.keys if (name := lock_name(key, numeric_id))],
     }
-    template = "leases/_revoke.html" if is_dialog(request) else "leases/revoke.html"
     status = 409 if request.method == "POST" else 200
-    return render(request, template, page | context, status=status)
+    return render(request, "leases/revoke.html", page | context, status=status)
 
 
 def _revoke(request: WriteRequest, lease_time: LeaseTime) -> HttpResponse:

@@ -38,7 +38,6 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import AlreadyDone
 from console.web.forms import Form
 from console.web.key_urls import bytes_of
-from console.web.layout import is_dialog
 from console.web.pager import paginate
 
 PAGE_ROLES = 100
@@ -222,8 +221,6 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "permission": permission,
         "count": count_keys(request.reader, permission.span),
         **holders_context(request, name),
-        "is_dialog": is_dialog(request),
         "preview": preview,
     }
-    template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"
-    return render(request, template, context, status=preview.status)
+    return render(request, "users/revoke.html", context, status=preview.status)

@@ -36,7 +36,6 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import confirmation_error
 from console.web.errors import AlreadyDone
 from console.web.forms import Form
-from console.web.layout import is_dialog
 from console.web.pager import paginate
 
 PAGE_USERS = 50
@@ -240,12 +239,10 @@ def user_role(request: WriteRequest) -> HttpResponse:
             (permission, count_keys(request.reader, permission.span))
             for permission in listed_permissions
         ],
-        "is_dialog": is_dialog(request),
         "is_dangerous": is_dangerous,
         "confirm_error": name_error,
     }
-    template = "users/_user_role.html" if is_dialog(request) else "users/user_role.html"
-    return render(request, template, context, status=422 if name_error else 200)
+    return render(request, "users/user_role.html", context, status=422 if name_error else 200)
 
 
 def _grant_or_revoke(request: WriteRequest, verb: str, user: str, role: str) -> None:
