@@ -13,6 +13,7 @@ from typing import Any
 
 from django import template
 from django.forms import BoundField, FileInput
+from django.forms.utils import flatatt
 from django.template import Context
 from django.template.defaultfilters import pluralize, stringfilter
 from django.urls import reverse
@@ -407,6 +408,16 @@ def icon(name: str) -> SafeString:
     return format_html(
         '<svg class="icon" viewBox="0 0 16 16" aria-hidden="true" focusable="false">{}</svg>',
         mark_safe(PATHS[name]),
+    )
+
+
+@register.simple_block_tag
+def banner(content: SafeString, level: str, **attributes: object) -> SafeString:
+    """Render the enclosed text with a warning icon. `level` is "warn" or "danger". The other
+    arguments are HTML attributes, with `data_state` for `data-state`."""
+    html = flatatt({name.replace("_", "-"): value for name, value in attributes.items()})
+    return format_html(
+        '<div class="banner {}"{}>{}<p>{}</p></div>', level, html, icon("warn"), content
     )
 
 
