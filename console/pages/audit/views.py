@@ -78,6 +78,6 @@ def audit(request: HttpRequest) -> HttpResponse:
             "older": page[PAGE_ROWS - 1].id if len(page) > PAGE_ROWS else None,
             "form": form,
             "unlisted_choices": unlisted_choices,
-            "is_first": not before,
+            "before": before,
         },
     )

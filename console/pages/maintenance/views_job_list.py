@@ -45,6 +45,7 @@ def job_list(request: ConsoleRequest) -> HttpResponse:
     context = page_context("jobs") | {
         "form": form,
         "jobs": [job_entry(job) for job in found[:PAGE_JOBS]],
+        "before": before,
         "older": found[PAGE_JOBS - 1].pk if len(found) > PAGE_JOBS else 0,
     }
     return render(request, "maintenance/jobs.html", context, status=form.status)
