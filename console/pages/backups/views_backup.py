@@ -4,6 +4,7 @@ A snapshot must be opened first: a background job reads the file and builds an i
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,7 @@ from console.jobs import runner, worker
 from console.jobs.backups import open_backup
 from console.models import Job
 from console.pages.backups.forms import PrefixForm, file_name_of
-from console.pages.keys.key_forms import SeenForm
-from console.pages.keys.writes import put_key, restoring_put, toast
+from console.pages.keys.writes import restore_version
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, plain, sentence
 from console.web.key_urls import (
@@ -129,11 +129,9 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     context["label"] = label_of(request.cluster, name)
     operation = f"Reading the key {show(key)}"
     with attempt(operation, **page_context("snapshots")):
-        if request.method == "POST":
-            return _restore_key(
-                request, saved, SeenForm.posted(request).cleaned_or_raise()["base"], name, context
-            )
-        return _render_preview(request, saved, context)
+        target = f"{show(key)} from {name}"
+        preview = partial(_render_preview, request, saved, context)
+        return restore_version(request, saved, "restore key from snapshot", target, preview)
 
 
 def _read_saved_key(path: Path, key: bytes) -> Key | None:
@@ -158,19 +156,3 @@ def _render_preview(
     }
     status = 200 if conflict is None else 409
     return render(request, "backups/backup_key.html", context, status=status)
-
-
-def _restore_key(
-    request: WriteRequest, saved: Key, base: int, file: str, context: dict[str, Any]
-) -> HttpResponse:
-    """Write the value of `saved` if the key still has the mod revision `base`, which the user
-    saw."""
-    put = restoring_put(request, saved, base)
-    target = f"{show(saved.key)} from {file}"
-    if put is None:
-        return _render_preview(request, saved, context)
-    written = put_key(request, "restore key from snapshot", put, base=base, target=target)
-    if not written.is_done:
-        return _render_preview(request, saved, context, conflict=base)
-    toast(request, "Restored", saved.key, mod=written.revision, to=base)
-    return redirect(key_url(request.cluster, saved.key))

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from django.http import HttpResponse
-from django.shortcuts import redirect, render
+from django.shortcuts import render
 
 from console.domain.byte_text import show
 from console.domain.records import Key, LeaseTime
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.pages.keys.context import key_context, lease_of
-from console.pages.keys.key_forms import SeenForm
-from console.pages.keys.writes import put_key, restoring_put, toast
+from console.pages.keys.writes import restore_version
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt
 from console.web.key_urls import key_of, key_url, number_of
@@ -36,9 +36,9 @@ def restore_key(request: WriteRequest) -> HttpResponse:
         old, newest = request.reader.version(name, revision)
         if old is None or not revision:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
-        if request.method != "POST":
-            return _render_preview(request, old, page)
-        return _restore(request, old, SeenForm.posted(request).cleaned_or_raise()["base"], page)
+        target = f"{show(name)} as of revision {revision}"
+        preview = partial(_render_preview, request, old, page)
+        return restore_version(request, old, "put back key", target, preview)
 
 
 def _render_preview(
@@ -78,16 +78,3 @@ def _may_attach(lease: LeaseTime | None, current: Key | None) -> bool:
     return bool(
         lease and lease.remaining_seconds >= 0 and (not current or current.lease != lease.id)
     )
-
-
-def _restore(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
-    """Write the value of `old` if the key still has the mod_revision `base`, which the user saw."""
-    put = restoring_put(request, old, base)
-    if put is None:
-        return _render_preview(request, old, page)
-    target = f"{show(old.key)} as of revision {page['revision']}"
-    written = put_key(request, "put back key", put, base=base, target=target)
-    if not written.is_done:
-        return _render_preview(request, old, page, conflict=base)
-    toast(request, "Restored", old.key, mod=written.revision, to=base)
-    return redirect(key_url(request.cluster, old.key))

@@ -5,17 +5,19 @@ key didn't exist). Each write is recorded in the audit log under the name `actio
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from django.contrib import messages
+from django.http import HttpResponse
+from django.shortcuts import redirect
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Writer
 from console.domain.byte_text import show
 from console.domain.records import Key, Written
 from console.models import AuditRow
-from console.pages.keys.key_forms import RestoreForm
+from console.pages.keys.key_forms import RestoreForm, SeenForm
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.key_urls import key_url
 from kvserver.admin.batches import Leased
@@ -105,7 +107,25 @@ def toast(
     messages.success(request, f"{verb} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
 
 
-def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
+def restore_version(
+    request: WriteRequest, old: Key, action: str, target: str, preview: Callable[..., HttpResponse]
+) -> HttpResponse:
+    """Call `preview` to render the page. On POST, write the key version `old` instead, if the key
+    still has the mod_revision that the user saw. If it hasn't, `preview` gets that revision."""
+    if request.method != "POST":
+        return preview()
+    base = SeenForm.posted(request).cleaned_or_raise()["base"]
+    put = _restoring_put(request, old, base)
+    if put is None:
+        return preview()
+    written = put_key(request, action, put, base=base, target=target)
+    if not written.is_done:
+        return preview(conflict=base)
+    toast(request, "Restored", old.key, mod=written.revision, to=base)
+    return redirect(key_url(request.cluster, old.key))
+
+
+def _restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
     """Return the `Put` that restores the key version `old`.
 
     The posted form chooses the lease: "keep" (the key's current lease), "old" (the lease of `old`)
