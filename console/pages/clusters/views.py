@@ -18,10 +18,10 @@ from console.cluster_api.probe import probe
 from console.domain.cluster.endpoints import obsolete_endpoints
 from console.domain.roles import Role
 from console.encryption import SecretLost
-from console.models import Account, Cluster, ContinuousBackup, SnapshotSchedule
+from console.models import Cluster, ContinuousBackup, SnapshotSchedule
 from console.monitoring.summary import Summary, last_poll, missing_endpoints_of, summaries
 from console.pages.clusters.forms import ClusterForm
-from console.web.access import Who, allow, as_console_admin
+from console.web.access import ConsoleRequest, Who, allow, as_console_admin
 from console.web.confirmation import WRONG_NAME, is_confirmed_for
 from console.web.errors import AlreadyDone
 from console.web.layout import page_context
@@ -29,10 +29,8 @@ from console.web.redirects import next_path
 
 
 @allow(Who.SIGNED_IN)
-def home(request: HttpRequest) -> HttpResponse:
-    account = request.user
-    assert isinstance(account, Account)
-    visible = account.clusters()
+def home(request: ConsoleRequest) -> HttpResponse:
+    visible = request.user.clusters()
     if len(visible) > 1:
         return redirect("clusters")
     if visible:
@@ -41,7 +39,7 @@ def home(request: HttpRequest) -> HttpResponse:
 
 
 @allow(Who.SIGNED_IN)
-def clusters(request: HttpRequest) -> HttpResponse:
+def clusters(request: ConsoleRequest) -> HttpResponse:
     """List the clusters that the account has a role on, least healthy first."""
     context = {
         **page_context("clusters"),
@@ -52,14 +50,12 @@ def clusters(request: HttpRequest) -> HttpResponse:
 
 
 @allow(Who.SIGNED_IN)
-def clusters_live(request: HttpRequest) -> HttpResponse:
+def clusters_live(request: ConsoleRequest) -> HttpResponse:
     return render(request, "clusters/_all.html", {"summaries": _summaries(request)})
 
 
-def _summaries(request: HttpRequest) -> list[Summary]:
-    account = request.user
-    assert isinstance(account, Account)
-    visible = account.clusters()
+def _summaries(request: ConsoleRequest) -> list[Summary]:
+    visible = request.user.clusters()
     for cluster in visible:
         if cluster.asks_sign_in:
             cluster.credentials = recall(request.session, cluster)

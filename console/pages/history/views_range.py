@@ -109,26 +109,6 @@ def _last_deletions(request: ConsoleRequest, form: HistoryForm) -> HttpResponse:
     return render(request, "history/_emptied_folder.html", context)
 
 
-@dataclass(frozen=True, slots=True)
-class DeletedKey:
-    """A key that was deleted and has not been created again. `last` is the last revision at which
-    the key existed."""
-
-    event: Event
-
-    @property
-    def key(self) -> bytes:
-        return self.event.key
-
-    @property
-    def deleted_at(self) -> int:
-        return self.event.revision
-
-    @property
-    def last(self) -> int:
-        return self.deleted_at - 1
-
-
 def _deleted_keys_context(request: ConsoleRequest, form: HistoryForm) -> dict[str, Any]:
     """Return the template context that lists one page of deleted keys."""
     search = Search(request, form)
@@ -156,7 +136,7 @@ def _deleted_keys_context(request: ConsoleRequest, form: HistoryForm) -> dict[st
     bulk = [entry for entry in entries if counts[entry.revision] > 1 and not entry.unkept_deletions]
     banners = bulk[:DELETIONS_SHOWN] + large
     return search.context(has_found=bool(deleted or large)) | {
-        "gone": [DeletedKey(event) for event in deleted.values()],
+        "gone": list(deleted.values()),
         "deletions": rows_of(request.cluster, banners, change_filter, only_deleted="on"),
         "more_deletions": len(bulk[DELETIONS_SHOWN:]),
         "changes": changes_of(request.cluster, deleted.values()),

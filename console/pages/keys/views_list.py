@@ -177,10 +177,8 @@ def _listing_context(
         "folder": base_of(prefix, view_options.separator or SEPARATOR),
         "first_number": listing.earlier + 1,
         "last_number": listing.earlier + len(listing.keys),
-        "first_url": list_url(cluster, prefix, view_options=view_options, show="list"),
         "next_url": next_url,
         "is_pinned": bool(page.revision),
         "live_key": None if page.revision else request.reader.parts(page.range)[0].start,
-        "by_name_url": list_url(cluster, prefix, view_options=view_options, show="list"),
         "is_everything_empty": not listing.total and not prefix,
     }

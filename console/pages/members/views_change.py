@@ -39,6 +39,7 @@ from console.web.errors import AlreadyDone
 from console.web.forms import Form
 from console.web.key_urls import page_url
 from console.web.layout import page_context
+from kvserver.admin.health.facts import Member
 from kvserver.admin.health.membership_plan import (
     Check,
     Plan,
@@ -71,8 +72,6 @@ def add_member(request: WriteRequest) -> HttpResponse:
     plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter, name=name)
     page = ChangePage(
         request,
-        health,
-        "add",
         plan,
         title="Add a member",
         heading=f"Add {name or 'a member'} to {request.cluster.name}?",
@@ -103,10 +102,8 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
         raise AlreadyDone(f"{member.label} is already a voter.", forms.return_url(request))
     page = ChangePage(
         request,
-        health,
-        "promote",
         plan_promote(health, row),
-        row=row,
+        member=member,
         title=f"Promote {member.label}",
         heading=f"Promote {member.label} to a voter?",
         verb=f"Promote {member.label}",
@@ -130,10 +127,8 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
     urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
     page = ChangePage(
         request,
-        health,
-        "update",
         plan_update(health, row, forms.members_of(health), urls),
-        row=row,
+        member=member,
         title=f"Change the addresses of {member.label}",
         heading=f"Change the peer addresses of {member.label}?",
         verb=f"Change {member.label}",
@@ -162,16 +157,14 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         plan = replace(plan, points=(*plan.points, LEAVE_POINT))
     page = ChangePage(
         request,
-        health,
-        "remove",
         plan,
-        row=row,
+        member=member,
         title=f"Remove {member.label}",
         heading=f"Remove {member.label} from {request.cluster.name}?",
         verb=f"Remove {member.label}",
         command=etcdctl_for(request.cluster).line("member remove", member.id),
         form=forms.RemoveForm.posted(request),
-        context={"console_member": console_member(request.cluster, [member])},
+        context={"is_removal": True, "console_member": console_member(request.cluster, [member])},
     )
 
     def apply() -> HttpResponse:
@@ -214,10 +207,8 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
     at_leader = ctl.at(leader.reached_at) if leader and leader.reached_at else ctl
     page = ChangePage(
         request,
-        health,
-        "move",
         plan_move(health, row),
-        row=row,
+        member=member,
         title=f"Transfer leadership to {member.label}",
         heading=f"Make {member.label} the leader?",
         verb=f"Make {member.label} the leader",
@@ -237,22 +228,19 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
 class ChangePage:
     """The page of a membership change: shows the plan, validates the form and applies the change.
 
-    `change` is the kind of change, such as "add". `verb` is the text of the confirmation button,
-    `command` is the equivalent etcdctl command, and `row` is the health of the member to change.
-    `context` has more variables for the template."""
+    `verb` is the text of the confirmation button, `command` is the equivalent etcdctl command, and
+    `member` is the member to change. `context` has more variables for the template."""
 
     def __init__(
         self,
         request: ConsoleRequest,
-        health: Health,
-        change: str,
         plan: Plan,
         *,
         title: str,
         heading: str,
         verb: str,
         command: Any,
-        row: MemberHealth | None = None,
+        member: Member | None = None,
         form: Form | None = None,
         context: dict[str, Any] | None = None,
     ) -> None:
@@ -262,10 +250,7 @@ class ChangePage:
         self._command = command
         self._form = form or forms.MemberForm.previewed(request)
         self._context = page_context("overview", title) | {
-            "change": change,
-            "health": health,
-            "row": row,
-            "member": row.member if row else None,
+            "member": member,
             "plan": plan,
             "heading": heading,
             "verb": verb,

@@ -33,13 +33,6 @@ COUNT_SECONDS = 3
 """How long requests are counted to find the busiest keys."""
 
 
-def _page_context(title: str, command: str) -> dict[str, Any]:
-    return {
-        **page_context("overview", title),
-        "command": command,
-    }
-
-
 def _members(request: ConsoleRequest) -> list[Member]:
     return forms.members_of(forms.health_of(request))
 
@@ -56,7 +49,7 @@ def clients(request: ConsoleRequest) -> HttpResponse:
     address = request.GET.get("address", "")
     operands = [address] if address else []
     command = _kvctl(request, "clients list", *operands)
-    page = _page_context(address or "Clients", command) | {"address": address}
+    page = page_context("overview", address or "Clients") | {"command": command, "address": address}
     members = _members(request)
     with attempt("Listing the clients", **page):
         result = connected_clients(request.cluster, members, address)
@@ -84,7 +77,7 @@ def busiest_keys(request: ConsoleRequest) -> HttpResponse:
     Counting takes a few seconds, so the page loads without the result and fetches it in a second
     request with the parameter `count`."""
     command = _kvctl(request, "top", interval=str(COUNT_SECONDS))
-    page = _page_context("Busiest keys", command) | {"seconds": COUNT_SECONDS}
+    page = page_context("overview", "Busiest keys") | {"command": command, "seconds": COUNT_SECONDS}
     if "count" not in request.GET:
         return render(request, "members/busiest_keys.html", page)
     members = _members(request)
@@ -123,7 +116,7 @@ def end_client(request: WriteRequest) -> HttpResponse:
     page = page_context("overview", "Cancel watch" if watch else "Disconnect client")
     clients_url = reverse("clients", args=[request.cluster.slug])
     if request.method != "POST":
-        context = {"address": address, "watch": watch, "cancel_url": query_url(clients_url)}
+        context = {"address": address, "watch": watch, "cancel_url": clients_url}
         return render(request, "members/end_client.html", page | context)
     action = "cancel watch" if watch else "disconnect client"
     with (

@@ -38,10 +38,6 @@ class MemberRow:
     problems: list[Finding]
 
     @property
-    def is_behind_tunnel(self) -> bool:
-        return self.row.is_behind_tunnel
-
-    @property
     def slow_part(self) -> str:
         """What is slow at the member: "writes", "peer links", or "" if neither is."""
         problem_ids = {finding.id for finding in self.problems}
@@ -58,7 +54,7 @@ class MemberRow:
         """The CSS class of the member's state."""
         if self.slow_part and self.row.state is State.HEALTHY:
             return "warn"
-        return "muted" if self.is_behind_tunnel else self.row.severity.label
+        return "muted" if self.row.is_behind_tunnel else self.row.severity.label
 
     @property
     def is_stale(self) -> bool:
