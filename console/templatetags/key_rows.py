@@ -71,7 +71,7 @@ def key_row(context: Context, item: Key, match: Excerpt | None = None) -> SafeSt
     if match and item.value is None and len(item.key) <= LONG_KEY_BYTES:
         label = highlight(match)
     if item.value is not None:
-        about = context.get("summaries", {}).get(item.key)
+        about = (context.get("summaries") or {}).get(item.key)
         value = _value_cell(item.key, item.value, match, about, href)
         size = f'<td class="n muted">{bytesize(len(item.value))}</td>'
     return mark_safe(
