@@ -31,13 +31,8 @@ AREAS: dict[str, tuple[str, ...]] = {
         "compare the old and the new value in a new tab.",
         "After a lost connection, the watch resumes where it stopped. If the cluster has "
         "compacted the changes in between, a row says so. If changes arrive too fast to display, "
-        "a notice above the list links to them. The export includes them.",
+        "a notice above the list links to them.",
         "Changing a filter keeps the pause and the changes since the start of the watch.",
-    ),
-    "locks": (
-        "Each client that joins a lock or election through an etcd client library creates "
-        "a key with its lease. The oldest key holds the lock; when "
-        "its lease expires or is revoked, the next one follows.",
     ),
     "leases": (
         "A lease is a countdown that a client keeps renewing. When it expires or is revoked, all "
@@ -101,6 +96,11 @@ AREAS: dict[str, tuple[str, ...]] = {
 }
 
 PAGES: dict[str, tuple[str, ...]] = {
+    "locks": (
+        "Each client that joins a lock or election through an etcd client library creates "
+        "a key with its lease. The oldest key holds the lock; when "
+        "its lease expires or is revoked, the next one follows.",
+    ),
     "keys": (
         "Folders are on the left, the keys of the selected one on the right. Under View you can "
         "choose the folder separator; without one, the list is flat.",

@@ -15,9 +15,10 @@ from django.urls import reverse
 from console.jobs.backups.snapshot_job import source
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import Poll, sampler
-from console.pages.members.views import start_command_context
+from console.pages.members.views import _start_commands
 from kvserver.admin.health.diagnosis import diagnose
 from kvserver.admin.health.facts import Cause, Observation, Server
+from kvserver.admin.health.membership_plan import start_flags
 from kvserver.errors import DISK_STALLED
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import ClockBump
@@ -156,18 +157,19 @@ def test_continuing_from_a_member_is_shown_on_request_if_none_responds(page_for)
 def test_commands_quote_names_and_peer_urls(page_for) -> None:
     member = replace(NEW, name="a $(id)", peer_urls=("http://a'b:2380",))
     health = health_of([member, *LOST])
-    context = start_command_context(Cluster(), Poll(health, {}, {}), member, member.name)
-    [(_, start), _] = context["start_lines"]
     page = page_for(health)
+    flags = start_flags(member.name, member.peer_urls, [member], member, "")
+    [(_, start), _] = _start_commands(Cluster(), flags)
     for command in (start, text_of(page, "#survivor-1"), text_of(page, "#backup-1")):
         assert "--name=a $(id)" in map(str.strip, shlex.split(command))
 
 
-def test_new_member_requires_client_certificates_if_the_console_uses_one() -> None:
-    poll = Poll(health_of([OLD, NEW]), {}, {})
+def test_new_member_requires_client_certificates_if_the_console_uses_one(monkeypatch) -> None:
+    monkeypatch.setattr(sampler, "poll", lambda cluster: Poll(health_of([OLD, NEW]), {}, {}))
     for url, is_required in (("https://m2:2379", True), ("http://m2:2379", False)):
-        context = start_command_context(Cluster(tls_certificate="PEM"), poll, NEW, "m2", url)
-        assert ("--client-cert-auth=true" in context["start_lines"][0][1]) == is_required
+        flags = start_flags("m2", NEW.peer_urls, [OLD, NEW], NEW, url)
+        (_, start), *_ = _start_commands(Cluster(tls_certificate="PEM"), flags)
+        assert ("--client-cert-auth=true" in start) == is_required
 
 
 def test_continuing_from_a_member_includes_restarting_the_clients(page_for) -> None:
