@@ -421,6 +421,16 @@ def banner(content: SafeString, level: str, **attributes: object) -> SafeString:
     )
 
 
+@register.simple_block_tag
+def table(content: SafeString, label: str, classes: str = "", **attributes: object) -> SafeString:
+    """Render the enclosed rows as a table in a region that the keyboard can scroll. `classes`
+    belong to the table, and the other HTML attributes to the region."""
+    region = flatatt({"role": "region", "aria-label": label, "tabindex": "0"} | attributes)
+    return format_html(
+        '<div class="panel scroll"{}><table class="{}">{}</table></div>', region, classes, content
+    )
+
+
 @register.simple_tag(takes_context=True)
 def etcd_user(context: Context) -> str:
     """The connection's etcd user at the start of a sentence: "The etcd user bea"."""
