@@ -6,6 +6,7 @@
 
 (() => {
   const SENT = "keydeck-draft-sent";
+  const EXPIRY_FIELDS = ["choice", "lasts", "lease"];
 
   // A write that succeeds leads to the key's page with a message.
   const sent = sessionStorage.getItem(SENT);
@@ -26,6 +27,7 @@
   function keepDraft({ elements }) {
     // `base` is the revision that the text started from, so saving can't overwrite a newer value.
     const draft = { key: key?.value, value: elements.value?.value, base: elements.base.value };
+    for (const field of EXPIRY_FIELDS) draft[field] = elements[field]?.value;
     try {
       sessionStorage.setItem(name, JSON.stringify(draft));
       sessionStorage.setItem(SENT, name);
@@ -60,7 +62,8 @@
     if (value) value.value = draft.value;
     if (key) key.value = draft.key;
     if (hasText()) {
-      form.elements.base.value = draft.base;
+      for (const field of ["base", ...EXPIRY_FIELDS])
+        form.elements[field].value = draft[field] ?? "";
       form.querySelector("[data-base]")?.replaceChildren(draft.base);
       form.querySelector("[data-restored]").hidden = false;
     }

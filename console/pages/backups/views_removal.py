@@ -57,9 +57,12 @@ def remove_backup(request: ConsoleRequest) -> HttpResponse:
         note(request, f"remove {kind}", cluster.name if is_continuous else name, cluster=cluster)
         messages.success(request, f"Removed {label}.")
         return redirect(back)
+    verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
+    usable = [each for each in verified if saved_snapshots.archive().has(each.file)]
     context = page_context("snapshots", "Remove backup") | {
         "file": name,
         "label": label,
+        "is_last": row and usable == [row],
         "size_bytes": _size_bytes(path),
         "ends_at": uploads.ends_at(name) if is_upload else None,
         "confirm_error": WRONG_NAME if request.method == "POST" else "",

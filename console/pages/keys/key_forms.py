@@ -166,7 +166,7 @@ class DraftForm(LeaseChoiceForm):
         `theirs` is the key as another client has written it, or None if it was deleted. By choosing
         "keep", the user meant the lease that the key had when the edit began. If `theirs` has a
         different lease, the choice becomes "attach" for the original lease, or "detach" if the key
-        had no lease."""
+        had no lease. A merge uses the original choice instead, so that it keeps their lease."""
         draft = self.draft()
         held = self.cleaned_data["held_lease"] or 0
         their_lease = theirs.lease if theirs else 0

@@ -63,7 +63,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         if "back" in request.GET:
-            before = reader.page_before(page)
+            before = _page_before(reader, page)
             return redirect(
                 list_url(request.cluster, prefix, before, page.revision, view_options, show="list")
             )
@@ -143,6 +143,16 @@ def _summarized(listing: Listing) -> tuple[Listing, dict[bytes, Summary]]:
     }
     has_more = listing.has_more or len(summaries) < len(listing.keys)
     return replace(listing, keys=listing.keys[: len(summaries)], has_more=has_more), summaries
+
+
+def _page_before(reader: Reader, page: Page) -> Page:
+    """Return the page that ends where `page` starts, even if large values make pages shorter."""
+    before = reader.page_before(page)
+    listing = reader.keys(before)
+    backwards = tuple(key for key in reversed(listing.keys) if key.key < page.start)
+    _, summaries = _summarized(replace(listing, keys=backwards))
+    left_out = backwards[len(summaries) :]
+    return replace(before, last_key=left_out[0].key) if left_out else before
 
 
 def _recently_changed(reader: Reader, page: Page, listing: Listing) -> Listing:

@@ -144,6 +144,7 @@ def _review(request: ConsoleRequest, current: Key | None, page: dict[str, Any]) 
         "draft": draft,
         "found": current,
         "is_conflict": is_conflict,
+        "has_other_lease": current and current.lease != (form.cleaned_data["held_lease"] or 0),
         "is_unchanged": current is not None and current.value == draft.value,
         "diff": None if current_text is None else _diff(current_text, draft),
         "problem": without_limit(value_problem, draft.key, current, draft.value),

@@ -212,12 +212,14 @@ class _NumberListField(NumberField):
 
 
 class RowFilterForm(Form):
-    """Chooses which rows of a preview are displayed: a filter, and how many rows to skip."""
+    """Chooses which rows of a preview are displayed: a filter, and the number of rows before the
+    page (`skip`) or up to its end (`end`)."""
 
     text = forms.CharField(required=False)
     kind = forms.CharField(required=False)
     caution = NumberField(required=False)
     skip = NumberField(required=False)
+    end = NumberField(required=False)
 
 
 class SelectionForm(RowFilterForm):

@@ -91,6 +91,19 @@ def test_restored_draft_keeps_the_revision_it_started_from(tab: Visit, served_st
     tab.ignore_errors("409 .Conflict")
 
 
+def test_back_from_the_review_keeps_the_chosen_expiry(tab: Visit, served_store: Store) -> None:
+    served_store.put(b"/draft/expiry", b"old")
+    tab.open("/c/local/key/edit?key=/draft/expiry")
+    tab.write_value("mine")
+    tab.page.get_by_label("After a time").check()
+    tab.page.get_by_label("Time to live").fill("1h")
+    click_and_load(tab, "Review change")
+    tab.open("/c/local/key/edit?key=/draft/expiry")
+    click_and_load(tab, "Review change")
+    expect_state(tab.page, "expires")
+    tab.page.get_by_role("link", name="Discard").click()
+
+
 def test_typing_continues_a_prefilled_name(tab: Visit, served_store: Store) -> None:
     served_store.put(b"/cursor/a", b"v")
     for path, field in ("keys/new", "#key"), ("key/rename", "#new"), ("key/duplicate", "#new"):

@@ -202,6 +202,9 @@ def test_slow_preview_has_shorter_pages_and_applies_all_of_them(
     assert [len(select(page, "[data-key]")) for page in pages] == [ROWS_MIN, KEYS - ROWS_MIN]
     assert len({key for page in pages for key in texts(page, "[data-key]")}) == KEYS
     assert not any("not-compared" in states(page) or "hunter2" in page.text for page in pages)
+    last = press(as_editor, first, "Next", skip=KEYS - 1)
+    names = [key for page in pages for key in texts(page, "[data-key]")]
+    assert texts(press(as_editor, last, "Previous"), "[data-key]") == names[-1 - ROWS_MIN : -1]
     apply(as_editor, pages[1])
     assert [kv.value for kv in store.client.iterate(prefix)] == [document(1)] * KEYS
 
@@ -222,6 +225,17 @@ def test_slow_list_has_shorter_pages_and_previews_every_value(
     values = [texts(page, "td.value") for page in pages]
     assert [len(page) for page in values] == [ROWS_MIN, KEYS - ROWS_MIN]
     assert all(text.startswith('{"value": "••••••••"') for page in values for text in page)
+
+
+def test_previous_page_of_a_slow_list_ends_where_the_next_one_starts(
+    as_viewer, store, prefix, slow_cpu
+) -> None:
+    store.put_all({prefix + b"%02d" % number: document(1) for number in range(25)})
+    *_, second, third = pages_from(
+        as_viewer, get(as_viewer, "keys", prefix=prefix), ".pager a[rel=next]"
+    )
+    previous = as_viewer.get(select(third, ".pager a[href*='back=1']")[0]["href"], follow=True)
+    assert texts(previous, "tbody .name") == texts(second, "tbody .name") != []
 
 
 def test_list_shortens_the_previews_that_it_cannot_mask(as_viewer, store, prefix) -> None:

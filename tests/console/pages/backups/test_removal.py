@@ -33,7 +33,9 @@ def test_only_the_chosen_snapshot_is_deleted_with_its_index(cluster, as_admin, d
     as_admin.post(reverse("browse_snapshot", args=["one"]), {"file": newer.name})
     link = select(as_admin.get(PAGE), f"#snapshot-{newer.pk} a")[-1]["href"]
     assert "permanently" in as_admin.get(link).text and (directory / newer.file).exists()
+    assert "last" not in states(as_admin.get(link))
     page = as_admin.post(link, follow=True)
+    assert "last" in states(as_admin.get(REMOVE, {"file": older.name}))
     assert [path for path in directory.rglob("*") if path.is_file()] == [directory / older.file]
     assert "schedule-on" in states(page) and cell(page.text, "State") == ["Verified"]
     assert "already be removed" in text_of(as_admin.post(link, follow=True), ".toasts")

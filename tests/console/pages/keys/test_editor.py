@@ -72,6 +72,20 @@ def test_file_is_saved_at_the_second_try_after_a_conflict(
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"\xfe", lease)
 
 
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_merge_keeps_their_change_of_the_lease(as_editor, store, prefix, is_attached) -> None:
+    lease = store.grant_lease(3600)
+    old_lease, their_lease = (0, lease) if is_attached else (lease, 0)
+    store.put(prefix, b"one", old_lease)
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"one", their_lease)
+    conflict = submit(as_editor, page, value="two")
+    assert "other-lease" in states(conflict)
+    merge, _ = forms_of(conflict)[-2:]
+    submit(as_editor, merge.submit(as_editor, {}))
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"two", their_lease)
+
+
 def test_expiry_of_a_binary_value_changes_without_a_file(as_editor, store, prefix) -> None:
     store.put(prefix, b"\x89PNG")
     page = page_of(as_editor, prefix, "edit_key", source="text")
