@@ -6,7 +6,7 @@
 
 (() => {
   const SENT = "keydeck-draft-sent";
-  const EXPIRY_FIELDS = ["choice", "lasts", "lease"];
+  const EXPIRY_FIELDS = ["choice", "lasts", "lease", "held_lease"];
 
   // A write that succeeds leads to the key's page with a message.
   const sent = sessionStorage.getItem(SENT);
@@ -63,7 +63,7 @@
     if (key) key.value = draft.key;
     if (hasText()) {
       for (const field of ["base", ...EXPIRY_FIELDS])
-        form.elements[field].value = draft[field] ?? "";
+        if (form.elements[field]) form.elements[field].value = draft[field] ?? "";
       form.querySelector("[data-base]")?.replaceChildren(draft.base);
       form.querySelector("[data-restored]").hidden = false;
     }

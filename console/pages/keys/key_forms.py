@@ -163,19 +163,17 @@ class DraftForm(LeaseChoiceForm):
     def rebased(self, theirs: Key | None) -> Draft:
         """Return the draft after a conflict, and update the form's input to match.
 
-        `theirs` is the key as another client has written it, or None if it was deleted. By choosing
-        "keep", the user meant the lease that the key had when the edit began. If `theirs` has a
-        different lease, the choice becomes "attach" for the original lease, or "detach" if the key
-        had no lease. A merge uses the original choice instead, so that it keeps their lease."""
+        `theirs` is the key as another client has written it, or None if it was deleted. "keep"
+        means the key's present lease. A deleted key has none, so the choice then becomes the lease
+        that the key had, or creating it again would make it permanent."""
         draft = self.draft()
-        held = self.cleaned_data["held_lease"] or 0
-        their_lease = theirs.lease if theirs else 0
-        if draft.choice == "keep" and held != their_lease:
-            draft = replace(draft, choice="attach" if held else "detach", lease=held)
+        held = self.cleaned_data["held_lease"]
+        if draft.choice == "keep" and held and theirs is None:
+            draft = replace(draft, choice="attach", lease=held)
             self._change_input(choice=draft.choice, lease=self["held_lease"].value())
         self._change_input(
             base=theirs.mod_revision if theirs else 0,
-            held_lease=theirs.lease_hex if theirs and their_lease else "",
+            held_lease=theirs.lease_hex if theirs and theirs.lease else "",
         )
         return draft
 

@@ -47,6 +47,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         view_options = ViewOptions.from_query(request.GET)
         prefix, page = page_of(request, view_options)
         start = bytes_of(request.GET.get("start", "")) or None
+        until = bytes_of(request.GET.get("until", ""))
     except InvalidInput as error:
         context = common | {
             "bad_prefix": str(error),
@@ -63,13 +64,18 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         if "back" in request.GET:
-            before = _page_before(reader, page)
+            before = reader.page_before(page)
+            query = {"show": "list", "until": request.GET.get("after", "")}
             return redirect(
-                list_url(request.cluster, prefix, before, page.revision, view_options, show="list")
+                list_url(request.cluster, prefix, before, page.revision, view_options, **query)
             )
         listing = reader.keys(page)
         if common["is_by_change"]:
             listing = _recently_changed(reader, page, listing)
+        elif until:
+            listing, common["summaries"] = _summarized_until(listing, until)
+            page = replace(page, last_key=listing.page.last_key)
+            common["is_first"] = page.is_first
         else:
             listing, common["summaries"] = _summarized(listing)
     except Denied as error:
@@ -145,14 +151,19 @@ def _summarized(listing: Listing) -> tuple[Listing, dict[bytes, Summary]]:
     return replace(listing, keys=listing.keys[: len(summaries)], has_more=has_more), summaries
 
 
-def _page_before(reader: Reader, page: Page) -> Page:
-    """Return the page that ends where `page` starts, even if large values make pages shorter."""
-    before = reader.page_before(page)
-    listing = reader.keys(before)
-    backwards = tuple(key for key in reversed(listing.keys) if key.key < page.start)
-    _, summaries = _summarized(replace(listing, keys=backwards))
+def _summarized_until(listing: Listing, last_key: bytes) -> tuple[Listing, dict[bytes, Summary]]:
+    """Like `_summarized`, for a page that must end with `last_key`. It starts later instead."""
+    backwards = tuple(key for key in reversed(listing.keys) if key.key <= last_key)
+    fitting, summaries = _summarized(replace(listing, keys=backwards))
     left_out = backwards[len(summaries) :]
-    return replace(before, last_key=left_out[0].key) if left_out else before
+    earlier = listing.earlier + len(left_out)
+    return replace(
+        listing,
+        page=replace(listing.page, last_key=left_out[0].key) if left_out else listing.page,
+        keys=fitting.keys[::-1],
+        earlier=earlier,
+        has_more=earlier + len(summaries) < listing.total,
+    ), summaries
 
 
 def _recently_changed(reader: Reader, page: Page, listing: Listing) -> Listing:

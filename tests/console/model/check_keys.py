@@ -74,10 +74,8 @@ def check_list(visitor: Visitor) -> None:
     pages, existing = _read_list(visitor, first, "next", prefix, revision)
     assert_each_once(linked_keys(pages, LISTED_KEYS), existing)
     if select(pages[-1], ".pager [rel=prev]"):
-        (*later, top), existing_now = _read_list(visitor, pages[-1], "prev", prefix, revision)
-        shown = linked_keys(later, LISTED_KEYS)
-        # The first page is always full, so after a deletion it reaches into the second.
-        shown += set(linked_keys([top], LISTED_KEYS)) - set(linked_keys(later[-1:], LISTED_KEYS))
+        earlier, existing_now = _read_list(visitor, pages[-1], "prev", prefix, revision)
+        shown = linked_keys(earlier, LISTED_KEYS)
         assert_each_once(shown, existing_now)
 
 

@@ -73,7 +73,7 @@ def test_file_is_saved_at_the_second_try_after_a_conflict(
 
 
 @pytest.mark.parametrize("is_attached", [False, True])
-def test_merge_keeps_their_change_of_the_lease(as_editor, store, prefix, is_attached) -> None:
+def test_merge_after_two_conflicts_keeps_their_lease(as_editor, store, prefix, is_attached) -> None:
     lease = store.grant_lease(3600)
     old_lease, their_lease = (0, lease) if is_attached else (lease, 0)
     store.put(prefix, b"one", old_lease)
@@ -81,7 +81,8 @@ def test_merge_keeps_their_change_of_the_lease(as_editor, store, prefix, is_atta
     store.put(prefix, b"one", their_lease)
     conflict = submit(as_editor, page, value="two")
     assert "other-lease" in states(conflict)
-    merge, _ = forms_of(conflict)[-2:]
+    store.put(prefix, b"one", their_lease)
+    merge, _ = forms_of(submit(as_editor, conflict, step="put"))[-2:]
     submit(as_editor, merge.submit(as_editor, {}))
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"two", their_lease)
 

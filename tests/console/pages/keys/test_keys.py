@@ -580,16 +580,17 @@ def test_undo_of_a_deletion_explains_that_the_lease_has_ended(as_editor, store, 
 
 
 @pytest.mark.parametrize("is_held", [False, True])
-def test_overwriting_after_a_conflict_saves_the_expiry_that_was_shown(
+def test_overwriting_after_a_conflict_keeps_their_lease_and_says_so(
     as_editor, store, prefix, is_held: bool
 ) -> None:
     held = store.grant_lease(3600) if is_held else 0
     base = store.put(prefix, b"one", held) if is_held else 0
-    store.put(prefix, b"theirs", store.grant_lease(3600))
+    theirs = store.grant_lease(3600)
+    store.put(prefix, b"theirs", theirs)
     page = edit(as_editor, prefix, "yours", base, held_lease=f"{held:x}" if held else "")
-    assert "Detaches lease" in text_of(page, "#saving")
+    assert f"Keeps lease {theirs:x}" in text_of(page, "#saving") and "other-lease" in states(page)
     post_to(as_editor, prefix, "edit_key", hidden(page.text) | {"value": "yours", "step": "put"})
-    assert (store.get(prefix).value, store.get(prefix).lease) == (b"yours", held)
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"yours", theirs)
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
