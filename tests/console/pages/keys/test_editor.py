@@ -69,7 +69,8 @@ def test_file_is_saved_at_the_second_try_after_a_conflict(
     assert (page.status_code, errors(page)) == (409, {"file"})
     assert select(page, "#file[required]") and not select(page, "textarea")
     submit(as_editor, page, file=b"\xfe")
-    assert (store.get(prefix).value, store.get(prefix).lease) == (b"\xfe", lease)
+    kept = lease if is_deleted else 0
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"\xfe", kept)
 
 
 @pytest.mark.parametrize("is_attached", [False, True])
