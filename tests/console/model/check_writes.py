@@ -92,7 +92,7 @@ def _apply(visitor: Visitor, page: Page, wanted: Values) -> Page | None:
         page = previews.press(browser, page, include=caution)
     effect = previews.effect(page)
     listed = select(page, "li[data-kind]")
-    while select(page, "[name=page]:last-child:not([disabled])"):
+    while select(page, "[name=skip]:not([disabled])"):
         page = previews.press(browser, page, "Next")
         listed += select(page, "li[data-kind]")
     shown = [parse(name) for row in listed for name in texts(row, "label bdi")]
