@@ -92,6 +92,9 @@ def root(member: ServerProcess) -> Iterator[Client]:
         client.add_role("readers")
         client.grant_permission("readers", "read", b"/app/", b"/app0")
         client.delete(b"/", prefix=True)
+        for lease in client.list_leases().leases:  # or its expiry would look like a write
+            with suppress(CallFailed):
+                client.revoke_lease(lease.ID)
         yield client
         for listed in client.list_members().members:
             if listed.isLearner:
