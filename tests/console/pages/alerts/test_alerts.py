@@ -437,10 +437,12 @@ def test_failed_and_overdue_backups_alert_until_one_succeeds(
     cluster, as_admin, settings, tmp_path, monkeypatch
 ) -> None:
     monkeypatch.setattr(runner, "launch", lambda job: SnapshotJob(job).run())
+    settings.SNAPSHOT_DIR = tmp_path / "snapshots"
+    snapshot_directory.prepare(cluster)
     SnapshotSchedule.objects.create(cluster=cluster, is_on=True)
     check_backups()
     assert not firing() and not any(shown_problems(as_admin, cluster))
-    settings.SNAPSHOT_DIR = tmp_path / "snapshots"
+    settings.SNAPSHOT_DIR.rename(tmp_path / "unmounted")
     settings.SNAPSHOT_DIR.write_text("not a directory")
     start_snapshot(cluster, None, is_scheduled=True)
     check_backups()

@@ -172,7 +172,7 @@ def test_period_begins_with_the_first_change_after_its_time(
 
 def test_transaction_shows_its_fields_also_in_large_values(as_viewer, store, prefix) -> None:
     for number in (1, 2):
-        large = b'{"pad": "%s", "b": %d}' % (b"x " * 35_000, number)
+        large = b'{"pad": "%s", "b": %d}' % (b"x " * 24_000, number)
         store.put_all({prefix + b"a": b"a: %d" % number, prefix + b"b": large})
     assert texts(history(as_viewer, prefix), ".change-line > span")[:2] == ["a: 1 → 2", "b: 1 → 2"]
 

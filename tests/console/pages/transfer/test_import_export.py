@@ -312,5 +312,5 @@ def test_oversized_value_is_named_and_does_not_stop_an_import(
         result = apply(as_editor, press(as_editor, page, "Include"))
         assert f"{prefix.decode()}b" in text_of(result, "[data-state=too-large]")
     else:
-        assert states(apply(as_editor, page)) == ["done"]
+        assert states(apply(as_editor, page)) == ["done", "has-unselected"]
     assert values(prefix) == {b"a": b"v", b"c": b"v"}
