@@ -20,8 +20,9 @@ def test_keys_are_grouped_by_prefixes_that_end_with_a_slash() -> None:
     assert group_of(b"/", 2) == b""
 
 
-def test_size_statistics_merge_prefixes_and_keep_the_total_when_there_are_too_many() -> None:
-    groups: Groups[PrefixUsage] = Groups(PrefixUsage, PrefixUsage.add, depth=2, groups_max=10)
+def test_size_statistics_merge_prefixes_and_keep_the_total_when_there_are_too_many(monkeypatch):
+    monkeypatch.setattr("console.domain.maintenance.prefixes.GROUPS_MAX", 10)
+    groups = Groups()
     for i in range(100):
         groups.of(b"/%d/%d/x" % (i % 5, i)).writes += 1
     assert groups.depth == 1
@@ -39,7 +40,7 @@ def test_merging_key_prefix_groups_adds_up_their_statistics() -> None:
         b"/a/c/": PrefixUsage(writes=2),
         b"/d/": PrefixUsage(writes=4),
     }
-    coarse = rolled_up(fine, 1, PrefixUsage, PrefixUsage.add)
+    coarse = rolled_up(fine, 1)
     assert {k: v.writes for k, v in coarse.items()} == {b"/a/": 3, b"/d/": 4}
-    assert largest(coarse, lambda item: item.writes, 1) == [(b"/d/", PrefixUsage(writes=4))]
+    assert largest(coarse, lambda item: item.writes)[0] == (b"/d/", PrefixUsage(writes=4))
     assert fine[b"/a/b/"].writes == 1  # the original sums are unchanged
