@@ -29,13 +29,13 @@ from kvserver.admin.values.key_files import read_entries
 from kvserver.client import CallFailed, Client, ClientConfig
 from tests.console.support import previews
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.danger_levels import DANGER_LEVELS
+from tests.console.support.form_cases import CASES, LOGS, PASSWORD, filled
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.html_forms import forms_of
 from tests.console.support.pages import numbers, select, text_of
 from tests.console.support.routes import rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.console.web.test_confirmations import DANGER_LEVELS
-from tests.console.web.test_every_form import CASES, LOGS, PASSWORD, filled
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess
 
