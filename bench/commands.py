@@ -62,7 +62,7 @@ class Command:
 
     @property
     def name(self) -> str:
-        words = [word for word in self.line.split() if word.isalpha() or word[0] == "-"]
+        words = [word for word in self.line.split() if word.replace("-", "").isalpha()]
         return " ".join(["kvutl" if self.is_offline else "kvctl", *words])
 
 
@@ -102,8 +102,14 @@ def commands(cluster: Cluster, client: Client, values: list[bytes]) -> Iterator[
         prepare=lambda: client.delete(COPIES, prefix=True),
         is_finished=is_copied,
     )
-    for line in ("snapshot status", "hashkv"):
-        yield Command(f"{line} {snapshot}", TABLE_FORMATS, is_offline=True)
+    yield Command(f"snapshot status {snapshot}", TABLE_FORMATS, is_offline=True)
+    hashed = cluster.directory / "hashed.db"
+    yield Command(
+        f"hashkv {hashed}",
+        ("-w simple", "-w json", "-w table"),
+        is_offline=True,
+        prepare=lambda: shutil.copy(snapshot, hashed),  # etcdutl changes the file
+    )
     restored = cluster.directory / "restored"
     yield Command(
         f"snapshot restore {snapshot} --data-dir {restored}",
