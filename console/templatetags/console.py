@@ -425,10 +425,9 @@ def banner(content: SafeString, level: str, **attributes: object) -> SafeString:
 def table(content: SafeString, label: str, classes: str = "", **attributes: object) -> SafeString:
     """Render the enclosed rows as a table in a region that the keyboard can scroll. `classes`
     belong to the table, and the other HTML attributes to the region."""
-    region = flatatt({"role": "region", "aria-label": label, "tabindex": "0"} | attributes)
-    return format_html(
-        '<div class="panel scroll"{}><table class="{}">{}</table></div>', region, classes, content
-    )
+    usual = {"class": "panel scroll", "role": "region", "aria-label": label, "tabindex": "0"}
+    region = flatatt(usual | attributes)
+    return format_html('<div{}><table class="{}">{}</table></div>', region, classes, content)
 
 
 @register.simple_tag(takes_context=True)
