@@ -53,7 +53,7 @@ run: $(RUN_STAMP) ## Start a member and the console, and print the address and t
 cluster: $(RUN_STAMP) ## The same with three members (MEMBERS=5 for five)
 	@$(PY) manage.py serve --members $(or $(MEMBERS),3) $(ARGS)
 
-# See docs/explanations/testing.md. ARGS="-k lease tests/raft" selects, as in pytest, and ARGS="-n 0"
+# See tests/README.md. ARGS="-k lease tests/raft" selects, as in pytest, and ARGS="-n 0"
 # runs in one process. Many tests wait for servers, so there are more processes than a laptop has cores.
 PYTEST = $(PY) $(if $(COVERAGE),-m slipcover) -m pytest --durations=20 --dist=loadfile --no-loadscope-reorder
 # These tiers start Keydeck's programs from a compiled wheel of the checkout, or from WHEEL=file.
@@ -195,7 +195,7 @@ image: ## Build the container image
 	$(or $(BUILDER),$(error Install buildah or docker)) build $(if $(findstring buildah,$(BUILDER)),--format docker --ignorefile deploy/image/Dockerfile.dockerignore) \
 	  $(ARGS) --file deploy/image/Dockerfile --tag $(or $(IMAGE),keydeck:$(VERSION)) .
 
-# See docs/releasing.md. QUICK=1 compiles without optimization, for tests; ARGS goes to buildah.
+# See RELEASING.md. QUICK=1 compiles without optimization, for tests; ARGS goes to buildah.
 RELEASE := dist/keydeck-$(VERSION)
 BUILD := $(VENV)/bin/uv build --quiet --python $(PY) --build-constraints constraints.txt --no-create-gitignore
 dist: $(STAMP) ## Build a release in dist/: sdist, wheels, image, chart, manifests and checksums

@@ -41,7 +41,7 @@ def groups() -> dict[str, list[Path]]:
     for match in CONTENTS.finditer((DIRECTORY / "index.md").read_text(encoding="utf-8")):
         [caption] = re.findall(r"(?m)^:caption: (.+)", match["body"])
         names = re.findall(r"(?m)^((?:guides/|reference/|explanations/)?[\w-]+)$", match["body"])
-        result[caption] = [DIRECTORY / f"{name}.md" for name in names if name != "releasing"]
+        result[caption] = [DIRECTORY / f"{name}.md" for name in names]
     return result
 
 

@@ -38,7 +38,7 @@ def values_of(keys: list[str]) -> dict[bytes, bytes]:
 def test_newest_released_version_has_a_fixture(kind: str) -> None:
     changelog = (REPOSITORY / "CHANGELOG.md").read_text()
     newest = re.findall(r"^## \[(.+)\] - \d{4}-\d\d-\d\d", changelog, re.MULTILINE)[0]
-    assert newest in releases(kind), f"see docs/releasing.md, and write {kind}-{newest}.tar.xz"
+    assert newest in releases(kind), f"see RELEASING.md, and write {kind}-{newest}.tar.xz"
 
 
 @pytest.mark.parametrize("release", releases("data"))

@@ -1,5 +1,5 @@
 """Spin finds no fault in the rules in which Keydeck departs from etcd's Raft, and finds the bugs
-that are planted in them (departures.pml, docs/explanations/testing.md)."""
+that are planted in them (departures.pml, tests/README.md)."""
 
 from __future__ import annotations
 
