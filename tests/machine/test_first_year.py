@@ -273,8 +273,8 @@ class Year:
         before = self.backed_up_time()
         m1.run("kvctl del /shop/orders/0000 --prefix")
         source = f'--backup /mnt/backup/keydeck --at "{before}"'
-        self.type(m1, f"kvctl export /shop/ {source} -o shop.ndjson")
-        self.type(m1, "kvctl import shop.ndjson --yes")
+        m1.run(f"kvctl export /shop/ {source} -o shop.ndjson")
+        m1.run("kvctl import shop.ndjson --yes")
         self.check(m1)
 
     def rehearse(self) -> None:
