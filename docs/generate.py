@@ -69,6 +69,10 @@ def server_flags() -> Iterator[str]:
             key = "not available" if flag.key == flags.NO_FILE_KEY else flag.key
             term = f"--{flag.name} {flag.kind.name}"
             yield entry(term, escaped(text), default=flag.default or derived, in_the_file=key)
+    yield "## Flags that only Keydeck has\n"
+    yield "etcd doesn't start with these flags, so remove them before you move a member to etcd:"
+    own = [f"`--{flag.name}`" for flag in flags.FLAGS.values() if flag.is_keydeck_only]
+    yield ", ".join(own) + ".\n"
     yield "## Older names\n"
     yield from (entry(f"--{old}", f"Now `--{new}`.") for old, new in flags.ALIASES.items())
     for old, gate in flags.GATE_FLAGS.items():
@@ -86,7 +90,7 @@ def option_entry(option: click.Option, context: click.Context) -> str:
         default = f"{default:g}s"
     return entry(
         f"{', '.join(option.opts)} {value}",
-        text[:1].upper() + text[1:],
+        text,
         default=None if "default" in text else default or None,
         variable=option.envvar,
     )
@@ -130,7 +134,7 @@ def console_settings() -> Iterator[str]:
             value = "" if action.nargs == 0 else str(action.metavar or action.dest.upper())
             text = escaped((action.help or "") % vars(action))
             term = f"{', '.join(action.option_strings)} {value}"
-            yield entry(term, text[:1].upper() + text[1:])
+            yield entry(term, text)
 
 
 def scrape_member() -> str:

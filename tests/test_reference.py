@@ -39,6 +39,10 @@ def test_server_page_has_every_flag() -> None:
     assert not absent({f"--{name}" for name in (*option_names(), *REMOVED)}, "server")
 
 
+def test_help_text_that_starts_with_a_value_keeps_its_case() -> None:
+    assert set(re.findall(r"`--consistency .*?`\*\*: (\w) ", generated("kvctl"))) == {"l"}
+
+
 @pytest.mark.parametrize(
     ("page", "sources"),
     [

@@ -1,7 +1,7 @@
 """Defines all flags of the server. Environment variables, config file keys and `--help` are derived
 from these definitions.
 
-Names, defaults and meanings are etcd's (spec/config.md §2, §8).
+Names, defaults and meanings are etcd's, unless a flag is marked (spec/config.md §2, §8).
 """
 
 from __future__ import annotations
@@ -66,6 +66,11 @@ class Flag:
         return environment_name(self.name)
 
     @property
+    def is_keydeck_only(self) -> bool:
+        """Whether etcd refuses to start with this flag, because it doesn't know the name."""
+        return self.help.endswith(" (Keydeck only)")
+
+    @property
     def file_key(self) -> str:
         return self.key or self.name
 
@@ -79,7 +84,9 @@ def _define_flags(
 ) -> None:
     """Add flags to `FLAGS`. A row has the name, the type, the default, the help text and,
     optionally, the key in the config file. If the help text ends with "(no effect)", `--help` omits
-    the flag, and setting the flag logs a warning."""
+    the flag, and setting the flag logs a warning. If etcd doesn't have the flag, the text ends with
+    "(Keydeck only)".
+    """
     for name, kind, default, text, *key in rows:
         warning = NO_EFFECT if text.endswith(" (no effect)") else ""
         flag = Flag(name, group, kind, default, text, key[0] if key else "", warning)
@@ -113,20 +120,20 @@ _define_flags(
      "Number of write-ahead log files to keep; 0 keeps all."),
     ("author-log-bytes", UINT, "67108864",
      "Maximum size of the author log, which records who wrote each revision for kvctl blame; 0 "
-     "disables the log."),
+     "disables the log. (Keydeck only)"),
     ("author-log-retention", DURATION, "0s",
-     "Maximum age of the records in the author log; 0 means no limit."),
+     "Maximum age of the records in the author log; 0 means no limit. (Keydeck only)"),
     ("self-repair", BOOL, "true",
      "Replace damaged files, or an empty or outdated data directory, with the data of the other "
-     "members, instead of stopping."),
+     "members, instead of stopping. (Keydeck only)"),
     ("auto-defrag", BOOL, "true",
      "Defragment automatically when most of the database is free space, or to resolve a NOSPACE "
-     "alarm. The alarm is then cleared."),
+     "alarm. The alarm is then cleared. (Keydeck only)"),
     ("scrub-interval", DURATION, "1h",
-     "Time between two background checks of the whole database; 0 disables them."),
+     "Time between two background checks of the whole database; 0 disables them. (Keydeck only)"),
     ("memory-budget-bytes", UINT, "0",
      "Memory for large requests and unsent responses; while it is used up, they wait. 0 means a "
-     "quarter of the container's or machine's memory, at most 1 GiB."),
+     "quarter of the container's or machine's memory, at most 1 GiB. (Keydeck only)"),
     ("quota-backend-bytes", INT, "0",
      "Database size in bytes above which writes fail; 0 means 2 GiB, a negative value no limit."),
     ("backend-bbolt-freelist-type", STRING, "map", "Freelist type of bbolt. (no effect)"),
@@ -209,7 +216,7 @@ _define_flags(
      "History to keep: hours, a duration such as 30m, or revisions; 0 disables compaction."),
     ("auto-compaction-retention-min", DURATION, "0s",
      "Shortest history to keep, such as 5m. If it is set, older history is compacted early when "
-     "the database nears its quota."),
+     "the database nears its quota. (Keydeck only)"),
     ("auto-compaction-mode", STRING, "periodic",
      "How to read --auto-compaction-retention: periodic (a time) or revision (a number of "
      "revisions)."),
@@ -232,7 +239,7 @@ _define_flags(
      _CLIENT + "client-cert-auth"),
     ("gateway-cert-auth", BOOL, "false",
      "Let client certificates identify users at the JSON gateway too, and reject web pages. Don't "
-     "set it behind a proxy whose certificate names a user."),
+     "set it behind a proxy whose certificate names a user. (Keydeck only)"),
     ("client-cert-file", STRING, "",
      "Client certificate of etcd's gateway. Keydeck checks the file but doesn't need it.",
      _CLIENT + "client-cert-file"),
@@ -244,7 +251,8 @@ _define_flags(
     ("client-cert-allowed-hostname", STRINGS, "", "Host names allowed in client certificates.",
      _CLIENT + "allowed-hostname"),
     ("client-cert-allowed-cn", STRINGS, "",
-     "Common names allowed in client certificates. etcd has this only in the config file.",
+     "Common names allowed in client certificates. etcd has this setting in the config file, but "
+     "no flag. (Keydeck only)",
      _CLIENT + "allowed-cn"),
     ("trusted-ca-file", STRING, "",
      "CA certificates for clients; makes client certificates mandatory.",
@@ -349,7 +357,7 @@ _define_flags(
      "Start a new one-member cluster with the data of this member."),
     ("keep-revisions", BOOL, "false",
      "Keep the revision and the history after --force-new-cluster or etcdutl's restore. If a write "
-     "is lost, all clients must then be restarted."),
+     "is lost, all clients must then be restarted. (Keydeck only)"),
     ("unsafe-no-fsync", BOOL, "false",
      "Don't sync files; a power failure can lose acknowledged data."),
 )  # fmt: skip

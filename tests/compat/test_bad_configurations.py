@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.app.server import MemberServer
-from kvserver.config import load
+from kvserver.config import flags, load
 from kvserver.errors import KeydeckError
 from kvserver.testing.ports import free_port
 from tests.support.access.certificates import Authority
@@ -229,3 +229,13 @@ def test_invalid_environment_variables_fail_with_etcds_message(
     directory: Path, capsys: pytest.CaptureFixture[str], variables: dict[str, str]
 ) -> None:
     compare((), capsys, variables)
+
+
+def test_flags_marked_as_keydeck_only_are_those_that_etcd_rejects(directory: Path) -> None:
+    def is_unknown(name: str) -> bool:
+        command = [etcd_release().etcd, f"--{name}=0", "--version"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=START_SECONDS_MAX)
+        return "flag provided but not defined" in done.stderr
+
+    marked = {name for name, flag in flags.FLAGS.items() if flag.is_keydeck_only}
+    assert marked == set(filter(is_unknown, flags.FLAGS))

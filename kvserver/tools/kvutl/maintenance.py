@@ -253,6 +253,7 @@ def migrate(
             version = to_etcd(fs, layout, limits)
             release = f"etcd {version.removesuffix('.0')}" if version else "etcd"
             print(f"Converted. Start {release} with the member's usual flags.")
+            print('Leave out those that kvserver --help marks with "Keydeck only".')
         else:
             from_etcd(fs, layout, limits, SystemClock().monotonic)
             print("Converted. Start kvserver with the member's usual flags.")
