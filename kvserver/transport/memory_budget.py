@@ -23,6 +23,19 @@ The budget closes a connection in two cases:
 - All connections together exceed the *ceiling*, a second limit far above the budget. The ceiling
   also covers memory that needs no reservation, such as headers and open calls.
 
+What this means for clients (docs/guides/sizing.md has the bounds):
+
+- Uploads may take another three eighths of the budget.
+- Half of the budget is kept for calls of up to 3 MiB. Such a call waits only if calls of about its
+  own size or smaller have used up the memory. With 512 MiB, that takes about 45 stalled uploads or
+  watch events of 1 MB each, or 60 stalled gets of that size. If they share the call's connection,
+  half as many are enough.
+- A JSON request without `Content-Length` counts as 3 MiB, and a RangeStream as 1.5 MiB.
+- A transaction or a write whose response waits for memory delays the removal of compacted data.
+- Towards the ceiling, a connection counts as 10 KiB, and 96 KiB more with TLS. An open call adds
+  4 KiB, and 400 bytes per header unless calls share their headers. These are estimates: with
+  headers of 16 kB, the worst known case, the process grew by 5 % more than the ceiling.
+
 Used only on the event loop."""
 
 from __future__ import annotations

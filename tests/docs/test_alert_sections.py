@@ -1,4 +1,4 @@
-"""The page on alerts has one section for each kind of alert and finding."""
+"""The page on alerts has a section, or a row that links to one, for each kind of alert."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def prometheus_alerts() -> list[str]:
 
 def test_sections_of_the_page_on_alerts_are_the_kinds_of_alerts() -> None:
     guide = (REPOSITORY / "docs/alerts.md").read_text()
-    assert set(re.findall(r"^### (.+)\n\n[^#]", guide, re.MULTILINE)) == {
+    sections = re.findall(r"^### (.+)\n\n[^#]", guide, re.MULTILINE)
+    rows = re.findall(r"^\| (\w+) \| \[[\w-]+\]\(#", guide, re.MULTILINE)
+    assert {*sections, *rows} == {
         *literal_kinds(),
         *BACKUP_KINDS,
         *(kind for kind, *_ in NO_STATUS_FINDINGS.values()),
