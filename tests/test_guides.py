@@ -48,7 +48,7 @@ def test_section_has_its_subsections_and_examples_but_no_comments(tmp_path: Path
 def test_guide_with_pictures_is_printed_without_them() -> None:
     assert "![" in guides.topics()["console"].read_text()
     printed = call("guide", "console").out
-    assert "## Things to know" in printed
+    assert "## Try it with your own cluster" in printed
     assert "![" not in printed and "\n\n\n" not in printed
 
 
