@@ -51,7 +51,14 @@ from kvserver.backup.errors import (
     NotRestorable,
     TargetError,
 )
-from kvserver.backup.format import Loss, StoredSnapshot, list_losses, time_text, times_in
+from kvserver.backup.format import (
+    Loss,
+    StoredSnapshot,
+    list_losses,
+    time_text,
+    timeline_of_file,
+    times_in,
+)
 from kvserver.backup.index import CREATE, DELETE, Entry
 from kvserver.backup.initialization import init_backup, is_initialized
 from kvserver.backup.policy import Policy
@@ -113,6 +120,7 @@ __all__ = [
     "snapshot_file",
     "store_snapshot",
     "time_text",
+    "timeline_of_file",
     "times_in",
     "verify",
     "write_snapshot",

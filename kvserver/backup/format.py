@@ -198,6 +198,12 @@ class StoredSnapshot:
         return f"{SNAPSHOTS}/{self.series}-{when}-{what}.db"
 
 
+def timeline_of_file(path: str) -> int:
+    """Return the timeline of a snapshot file, or 0 if it isn't named like a `StoredSnapshot`."""
+    parts = _SNAPSHOT.fullmatch("/".join(path.split("/")[-2:]))
+    return timeline_of(parts[1]) if parts else 0
+
+
 def list_snapshots(target: Target, number_min: int = 0) -> dict[StoredSnapshot, bool]:
     """Map each snapshot to whether its stored object has the expected size, oldest first. Series
     with a number below `number_min` are skipped."""

@@ -239,7 +239,8 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
 
     Each cluster ID has its own folder, so a connection has several folders if its cluster was
     replaced. When a snapshot in `folder` expires, the older snapshots in the other folders are
-    deleted too. But the newest snapshot of each earlier cluster is kept.
+    deleted too. In every folder, the last snapshot of each timeline is kept, because a restore
+    that keeps the cluster ID begins a new timeline.
 
     `actor` is recorded in the audit log."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
@@ -252,12 +253,15 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     kept = cluster.snapshots.filter(state__in=KEPT)
     rows = list(kept.filter(file__in=[f"{folder}/{old.name}" for old in deleted]))
     in_other_folders = kept.exclude(file__startswith=f"{folder}/").order_by("pk")
-    last_by_folder = {os.path.dirname(row.file): row for row in in_other_folders}
+    last_by_timeline = {
+        (os.path.dirname(row.file), backup.timeline_of_file(row.file)): row
+        for row in in_other_folders
+    }
     newest_expired = max((row.pk for row in rows), default=0)
     rows += [
         row
         for row in in_other_folders
-        if row.pk < newest_expired and row not in last_by_folder.values()
+        if row.pk < newest_expired and row not in last_by_timeline.values()
     ]
     detail = f"by retention: keep {count}" + (f", {days} days" if days else "")
     for row in rows:

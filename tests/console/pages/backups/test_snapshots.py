@@ -435,6 +435,21 @@ def test_other_cluster_with_the_same_id_expires_no_last_state(
     assert kept(cluster) == [True, False, True]
 
 
+def test_last_snapshot_before_a_restore_stays_when_the_cluster_id_changes_later(
+    cluster, olga, valid, tmp_path
+) -> None:
+    SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=3)
+    for value in ("lost", "restored", "restored"):
+        target = open_target(str(tmp_path / value))
+        write_series(target, 1_800_000_000, range(2, 3), [2], value)
+        valid.chunks = [(tmp_path / value / read_catalog(target).snapshots[0].name).read_bytes()]
+        assert save(cluster, olga, valid).state == "done"
+    valid.cluster_id = 0xB
+    for _ in range(4):
+        assert save(cluster, olga, valid).state == "done"
+    assert kept(cluster) == [True, False, True, False, True, True, True]
+
+
 def test_retention_deletes_files_only_after_a_successful_snapshot(
     cluster, olga, valid, directory
 ) -> None:
