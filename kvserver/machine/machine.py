@@ -160,7 +160,7 @@ class Machine:
         if earlier := self.state_with(authorities):
             host_names.update(earlier.host_names)
             unknown = earlier.unknown
-        state = State(authorities, settings, name, address, command)
+        state = State(authorities, settings, name, address, command, has_later_variables=True)
         return replace(state, host_names=sorted(host_names), unknown=unknown)
 
     def save(self, state: State) -> None:

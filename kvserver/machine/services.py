@@ -45,8 +45,8 @@ RELOAD = "try-reload-or-restart"
 """`RESTART` and `RELOAD` are commands of `systemctl`. Neither starts a unit that is stopped."""
 FIRST_BACKUP_SECONDS = 120.0
 LATER_SERVER_VARIABLES = {"ETCD_GATEWAY_CERT_AUTH": "true"}
-"""The variables of `server.env` that some earlier releases didn't set. `keydeck refresh` adds them
-where they are missing, so they must not change what works without them."""
+"""The variables of `server.env` that some earlier releases didn't set. The first `keydeck refresh`
+after the upgrade adds them, so they must not change what works without them."""
 BACKUP_DIRECTORY_UNIT = """\
 [Unit]
 After=remote-fs.target
@@ -94,12 +94,15 @@ def server_variables(etc: Path, name: str, address: str) -> dict[str, str]:
 
 
 def add_later_server_variables(machine: Machine) -> list[str]:
-    """Add the missing `LATER_SERVER_VARIABLES` to `server.env`, and return their names."""
+    """Add the missing `LATER_SERVER_VARIABLES` to `server.env`, and return their names. This
+    happens only once, because afterwards a missing variable is one that the user has removed."""
     present = machine.variables("server")
-    if not present:  # an interrupted command hasn't written the file yet
+    # Without any variable, an interrupted command hasn't written the file yet.
+    if machine.state.has_later_variables or not present:
         return []
     missing = {name: text for name, text in LATER_SERVER_VARIABLES.items() if name not in present}
     machine.set_variables("server", missing)
+    machine.update(has_later_variables=True)
     return list(missing)
 
 

@@ -146,6 +146,8 @@ class State:
     """Whether that command has made the member ready for use."""
     host_names: list[str] = field(default_factory=list)
     """The machine's DNS names. They are stored, so that a renewal doesn't depend on DNS."""
+    has_later_variables: bool = False
+    """Whether `server.env` has been given the `LATER_SERVER_VARIABLES` (services.py)."""
     unknown: dict[str, Any] = field(default_factory=dict)
 
     @property

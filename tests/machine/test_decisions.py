@@ -128,15 +128,30 @@ def test_refresh_keeps_an_edit_of_the_backup_while_the_cluster_is_down(installed
     assert installed.started == {services.TIMER}
 
 
-def test_refresh_adds_a_later_server_variable_and_keeps_the_users_choices(installed) -> None:
+def test_refresh_does_not_put_back_a_removed_server_variable(installed) -> None:
     machine = installed.machine
     machine.set_variables("server", {"ETCD_GATEWAY_CERT_AUTH": "", "ETCD_LISTEN_METRICS_URLS": ""})
     before = machine.variables("server")
-    assert "Added ETCD_GATEWAY_CERT_AUTH" in installed.keydeck("refresh")
-    assert machine.variables("server") == before | {"ETCD_GATEWAY_CERT_AUTH": "true"}
-    machine.set_variables("server", {"ETCD_GATEWAY_CERT_AUTH": "false"})
-    assert "Added" not in installed.keydeck("refresh")
-    assert machine.variables("server")["ETCD_GATEWAY_CERT_AUTH"] == "false"
+    installed.keydeck("refresh")
+    assert machine.variables("server") == before
+
+
+@pytest.mark.parametrize(("stored", "expected"), [("", "true"), ("false", "false")])
+def test_refresh_completes_the_server_variables_of_an_earlier_release_once(
+    installed, stored: str, expected: str
+) -> None:
+    machine = installed.machine
+    path = machine.etc / "machine.json"
+    state = json.loads(path.read_text())
+    state.pop("has_later_variables", None)
+    path.write_text(json.dumps(state))
+    machine.set_variables("server", {"ETCD_GATEWAY_CERT_AUTH": stored})
+    assert ("Added ETCD_GATEWAY_CERT_AUTH" in installed.keydeck("refresh")) == (not stored)
+    assert machine.variables("server")["ETCD_GATEWAY_CERT_AUTH"] == expected
+
+    machine.set_variables("server", {"ETCD_GATEWAY_CERT_AUTH": ""})
+    installed.keydeck("refresh")
+    assert "ETCD_GATEWAY_CERT_AUTH" not in machine.variables("server")
 
 
 def test_stored_settings_need_the_keys_of_the_same_cluster() -> None:
