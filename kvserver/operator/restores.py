@@ -17,7 +17,6 @@ from typing import Any
 from lightkube import ApiError
 from lightkube.resources.core_v1 import ConfigMap, PersistentVolumeClaim, Pod
 
-from kvserver.membership.ids import cluster_id, member_id
 from kvserver.operator import manifests, root_password, tasks
 from kvserver.operator.certificates import create_authorities
 from kvserver.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
@@ -72,7 +71,7 @@ def restore_cluster(objects: Objects, restore: Mapping[str, Any], tools_image: s
     if is_switched:
         restored_id = restore["status"]["clusterID"]
     else:
-        restored_id = cluster.metadata.annotations.get(RESTORED_ID) or _derived_id(restore, spec)
+        restored_id = cluster.metadata.annotations.get(RESTORED_ID, "")
         _switch_to_restored_volume(objects, restore, spec)
         objects.set_status(EtcdRestore, restore["metadata"]["name"], {"clusterID": restored_id})
     return _final_status(restore, spec, cluster.get("status") or {}, restored_id)
@@ -278,13 +277,6 @@ def _with_report(restore: Mapping[str, Any], *texts: str) -> str:
     """Join `texts` and the restore pod's notes for the user into one message."""
     report = (restore.get("status") or {}).get("report", "")
     return ". ".join(text.removesuffix(".") for text in (*texts, report) if text)
-
-
-def _derived_id(restore: Mapping[str, Any], spec: ClusterSpec) -> str:
-    """Return the cluster ID of a restore that began before an upgrade from release 0.1.0. Its pod
-    reports no ID, because that release derived it from the EtcdRestore's UID."""
-    member = member_id([spec.peer_url(_first_member(restore))], restore["metadata"]["uid"])
-    return f"{cluster_id([member]):x}"
 
 
 def _first_member(restore: Mapping[str, Any]) -> str:

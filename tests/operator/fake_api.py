@@ -45,8 +45,6 @@ class FakeApi:
         """A request of CPU that is forbidden, with the message `cpu_rejection`."""
         self.cpu_rejection = "below the minimum cpu usage"
         self.allows_eviction = True
-        self.restored = {"clusterID": RESTORED_ID}
-        """What the pod of a restore reports, besides the snapshot's status."""
         self.objects = Objects(self._client, "n", SystemClock())
 
     @property
@@ -102,7 +100,8 @@ class FakeApi:
         for name in self.names("Pod"):
             if name.startswith(("etcdbackup-", "etcdrestore-")):
                 is_backup = name.startswith("etcdbackup-")
-                more = {"file": "manual/b/snapshots/1.db"} if is_backup else self.restored
+                restored = {"clusterID": RESTORED_ID}
+                more = {"file": "manual/b/snapshots/1.db"} if is_backup else restored
                 container["name"] = name.partition("-")[0].removeprefix("etcd")
                 state = {"terminated": {"exitCode": 0, "message": json.dumps(found | more)}}
                 status = {"phase": "Succeeded", "containerStatuses": [container | {"state": state}]}

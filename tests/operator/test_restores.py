@@ -14,7 +14,6 @@ import pytest
 
 from kvserver.backup import open_target, save_snapshot
 from kvserver.client import Client
-from kvserver.membership.ids import cluster_id, member_id
 from kvserver.operator.manifests import CLUSTER, MANAGED
 from kvserver.operator.restores import REPLACED_BY, restore_task
 from kvserver.operator.tasks import FOR_BACKUPS
@@ -93,14 +92,6 @@ def test_restore_is_completed_only_if_the_cluster_has_the_restored_id(phase: str
     status = {"clusterID": restored if phase == "Completed" else "123", "readyReplicas": 1}
     api.stored["EtcdCluster", "one"]["status"] = status
     assert advance(api)["phase"] == phase
-
-
-def test_restore_whose_pod_ran_before_an_upgrade_expects_the_derived_id() -> None:
-    api = deleted_cluster()
-    api.restored = {}
-    api.add("EtcdRestore", "r", spec=RESTORE)["metadata"]["uid"] = "12345"
-    member = member_id(["https://one-12345.one.n.svc:2380"], "12345")
-    assert advance(api)["clusterID"] == f"{cluster_id([member]):x}"
 
 
 @pytest.mark.parametrize("was_refused", [False, True])

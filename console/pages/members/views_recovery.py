@@ -227,18 +227,18 @@ def _restore_commands(
     commands = []
     for server in servers:
         lines = [f"{TOOLS[server]} snapshot restore {file}", *flags]
-        lines += _new_cluster_flags(server, file)
+        if server is not Server.KEYDECK:
+            lines += _etcdutl_flags(file)
         commands.append((server.value, " \\\n  ".join(lines)))
     return commands
 
 
-def _new_cluster_flags(server: Server, file: str) -> list[str]:
-    """Return the restore flags that give the cluster a new token and a higher revision.
+def _etcdutl_flags(file: str) -> list[str]:
+    """Return the flags that give the cluster a new ID and a higher revision, which kvutl does by
+    default.
 
-    For etcdutl, the shell computes both from the current time, so that the user can run the same
-    command again for a later restore."""
-    if server is Server.KEYDECK:
-        return ["--new-cluster"]  # the default, except in Keydeck 0.1
+    The shell computes both from the current time, so that the user can run the same command again
+    for a later restore."""
     new_revision = f"($(date +%s) - {REVISION_EPOCH_SECONDS}) * {REVISIONS_PER_SECOND}"
     snapshot_revision = f"$(etcdutl snapshot status {file} | cut -d, -f2)"
     return [

@@ -152,7 +152,6 @@ def verify(arguments: tuple[str, ...]) -> None:
     "--skip-hash-check",
     help="skip the SHA-256 check; needed for a file copied from a data directory",
 )
-@Switch.option("--new-cluster", "is_new_cluster", hidden=True)  # the default for one member
 @Switch.option(
     "--keep-revisions",
     help="keep the old versions of the keys, and don't raise the revision; all clients must then "
@@ -180,7 +179,6 @@ def restore(
     initial_cluster_token: str,
     initial_advertise_peer_urls: str,
     skip_hash_check: bool,
-    is_new_cluster: bool,
     keep_revisions: bool,
     bump_revision: int,
     mark_compacted: bool,
@@ -191,9 +189,7 @@ def restore(
     root = data_dir or f"{name}.etcd"
     cluster = new_cluster(name, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)
     bump = bump_of(bump_revision, is_marked=mark_compacted)
-    if is_new_cluster:
-        _check_new_cluster(cluster, bump)
-    if keep_revisions and (bump or is_new_cluster):
+    if keep_revisions and bump:
         raise CommandFailed("--keep-revisions can't be combined with an option that raises them")
     if not (bump or keep_revisions):
         bump = ClockBump(SystemClock().wall()) if len(cluster.peer_urls) == 1 else SHARED_BUMP
@@ -248,18 +244,6 @@ def _describe(result: Restored, bump: Bump | None, source: str) -> Iterator[str]
         yield (
             "The first leader raises the revision further, above those of earlier restores, if a "
             "majority of the members runs Keydeck 0.3.0 or later."
-        )
-
-
-def _check_new_cluster(cluster: NewCluster, bump: Bump | None) -> None:
-    if bump is not None:
-        raise CommandFailed(
-            "--new-cluster chooses the revision: omit --bump-revision and --mark-compacted"
-        )
-    if len(cluster.peer_urls) > 1:
-        raise CommandFailed(
-            "--new-cluster restores one member: list only this one in --initial-cluster, start "
-            "it, and add the others with `kvctl member add`"
         )
 
 

@@ -422,7 +422,7 @@ def restored_cluster_id(root: str) -> int:
         return decode_metadata(wal.read_all().metadata).cluster_id
 
 
-@pytest.mark.parametrize("flags", [[], ["--new-cluster"], ["--initial-cluster-token=same"]])
+@pytest.mark.parametrize("flags", [[], ["--initial-cluster-token=same"]])
 def test_restore_of_one_member_repeats_neither_revision_nor_cluster_id(
     workdir, capsys, flags
 ) -> None:
@@ -483,8 +483,6 @@ def test_restored_members_share_a_cluster_id_only_if_they_have_the_same_data(wor
     ("words", "output"),
     [
         (("--name", "n1"), 'couldn\'t find local name "n1" in the initial cluster configuration'),
-        (("--new-cluster", f"--initial-cluster=default={URL},b=http://b:1"), "restores one member"),
-        (("--new-cluster", "--bump-revision=1", "--mark-compacted"), "chooses the revision"),
         ((KEEP, "--bump-revision=1", "--mark-compacted"), "can't be combined"),
         (("--initial-cluster", "default=foo"), "URL scheme must be"),
         (("--initial-advertise-peer-urls", "foo"), "URL scheme must be"),
