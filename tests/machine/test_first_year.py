@@ -333,7 +333,7 @@ class Year:
         output = self.type(self.m[2], "keydeck invite | ssh 10.0.0.4 keydeck join --replace m1")
         assert "password for admin" in output
         self.check(m4)
-        self.reader.type_block(m4, "backup verify")
+        m4.run("kvctl backup verify /mnt/backup/keydeck --max-age 1m")
 
     def lose_quorum(self) -> None:
         m2 = self.m[2]
