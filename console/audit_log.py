@@ -19,6 +19,7 @@ from django.utils.timezone import now
 
 from console import config
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown, SignInRejected, Writer
+from console.database.encoding import storable
 from console.domain.roles import Role
 from console.domain.values import masking
 from console.equivalents.command import Tls
@@ -164,7 +165,7 @@ def note_read(request: HttpRequest, action: str, target: str, detail: str = "") 
 
 def note_refusal(request: HttpRequest, reason: str, cluster: Cluster | None) -> None:
     """Record that a signed-in account wasn't allowed to make this request."""
-    target = f"{request.method} {request.path[:500]}"
+    target = storable(f"{request.method} {request.path[:500]}")
     recent = _recent_rows(request)
     if request.method == "POST" or not recent.filter(action="request", target=target).exists():
         note(request, "request", target, outcome=Outcome.REFUSED, detail=reason, cluster=cluster)
@@ -177,6 +178,7 @@ def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") ->
         query = request.GET.copy()
         query.pop("q", None)  # a search text may be a secret
         detail = f"{request.path}?{query.urlencode(safe='/')}"
+        target = storable(target)
         if not _recent_rows(request).filter(action=action, target=target, detail=detail).exists():
             note_read(request, action, target, detail)
         state.is_revealed = True

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 
 class Variable(NamedTuple):
@@ -237,8 +237,7 @@ def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     if not url:
         return sqlite(directory / "console.sqlite3")
     try:
-        parts = urlsplit(url)
-        port = parts.port
+        parts, hosts, ports = _split_database_url(url)
     except ValueError:  # hide this error, because its message may contain part of the password
         raise ValueError(
             "KEYDECK_DATABASE_URL is not a valid URL; percent-encode special characters in the"
@@ -257,16 +256,48 @@ def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
         )
     if not parts.path.strip("/"):
         raise ValueError("KEYDECK_DATABASE_URL needs a database name: postgresql://HOST/NAME")
-    timeouts = {"connect_timeout": "5", "tcp_user_timeout": "15000", "keepalives_idle": "5"}
+    _ignore_inaccessible_home()
+    options = {"connect_timeout": "5", "tcp_user_timeout": "15000", "keepalives_idle": "5"}
+    options |= parse_qsl(parts.query)
+    if "," in (hosts or options.get("host", "")):
+        options.setdefault("target_session_attrs", "read-write")  # skip the standbys
     return {
-        "ENGINE": "django.db.backends.postgresql",
+        "ENGINE": "console.database",
         "NAME": unquote(parts.path.lstrip("/")),
         "USER": unquote(parts.username or ""),
         "PASSWORD": unquote(parts.password or ""),
-        "HOST": parts.hostname or "",
-        "PORT": str(port or ""),
-        "OPTIONS": timeouts | dict(parse_qsl(parts.query)),
+        "HOST": hosts,
+        "PORT": ports,
+        "OPTIONS": options,
+        "DISABLE_SERVER_SIDE_CURSORS": True,  # a pooler may change the session between two reads
     }
+
+
+def _split_database_url(url: str) -> tuple[SplitResult, str, str]:
+    """Return the URL without its servers, and their hosts and ports, each separated by commas. A
+    host may be the percent-encoded directory of a socket.
+
+    libpq's parser isn't used, because it would misread a password with `@` or `/` as a host, which
+    then appears in error messages."""
+    found = re.fullmatch(r"([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", url, re.DOTALL)
+    before, listed_servers, after = found.groups() if found else (url, "", "")
+    servers = [urlsplit(f"//{server}") for server in listed_servers.split(",")]
+    hosts = ",".join(unquote(server.hostname or "") for server in servers)
+    ports = ",".join(str(server.port or "") for server in servers)
+    return urlsplit(before + after), hosts, ports
+
+
+def _ignore_inaccessible_home() -> None:
+    """Keep libpq from looking for a client certificate in a home directory that it can't enter. It
+    would give up TLS, and connect in plain text.
+
+    That happens under systemd's ProtectHome, and when `reset-password` gives up root's rights."""
+    try:
+        os.stat(os.path.expanduser("~/.postgresql/postgresql.crt"))
+    except PermissionError:
+        os.environ.setdefault("PGSSLCERT", f"{os.devnull}/none")
+    except OSError:
+        pass  # libpq accepts a missing certificate
 
 
 def sqlite(path: Path) -> dict[str, Any]:

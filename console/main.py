@@ -87,6 +87,7 @@ def manage() -> None:
         sys.exit("Keydeck's tests use pytest. Run: make test")
     from django.conf import settings
     from django.core.management import CommandError, execute_from_command_line
+    from django.db.backends.signals import connection_created
 
     from console.serving.data_directory import create_files
 
@@ -95,7 +96,17 @@ def manage() -> None:
         create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
     except CommandError as error:
         sys.exit(f"Error: {error}")
+    connection_created.connect(_check_first_connection)  # many commands need no database
     execute_from_command_line(sys.argv)
+
+
+def _check_first_connection(**_: object) -> None:
+    from django.db.backends.signals import connection_created
+
+    from console.serving.database_checks import check_database
+
+    connection_created.disconnect(_check_first_connection)
+    check_database()
 
 
 def _use_database_of_service() -> None:

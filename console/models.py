@@ -19,6 +19,7 @@ from django.core.exceptions import ValidationError
 from django.db import models, transaction
 from django.utils.timezone import localtime, now
 
+from console.database.encoding import storable
 from console.domain.byte_text import is_plain
 from console.domain.names import as_typed
 from console.domain.roles import Role
@@ -804,6 +805,9 @@ class AuditRow(models.Model):
             self.account_uid = self.account.uid if is_author else ""
         if self.cluster:
             self.cluster_uid = self.cluster.uid
+        self.target = storable(self.target)
+        self.command = storable(self.command)
+        self.detail = storable(self.detail)
         with transaction.atomic():
             if not Account.objects.filter(pk=self.account_id or 0).exists():
                 self.account = None

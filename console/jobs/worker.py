@@ -21,6 +21,7 @@ from django.db import IntegrityError, OperationalError, transaction
 from django.utils.timezone import now
 
 from console.audit_log import client_address
+from console.database.encoding import explain_encoding, storable_json
 from console.domain.disk_space import DISK_FULL, is_disk_full
 from console.domain.job_data import JobResult, JobStep, StepState
 from console.domain.roles import Role
@@ -173,7 +174,7 @@ def close(job: Job, state: str, detail: str) -> None:
 def _update(job: Job, *fields: str) -> bool:
     """Save the fields unless the job has ended meanwhile. Return whether they were saved."""
     running = Job.objects.filter(pk=job.pk, state=Job.State.RUNNING)
-    return bool(running.update(**{name: getattr(job, name) for name in fields}))
+    return bool(running.update(**{name: storable_json(getattr(job, name)) for name in fields}))
 
 
 class Worker:
@@ -199,7 +200,7 @@ class Worker:
             log.exception("job %d failed", self.job.pk)
             state = Job.State.STOPPED
             internal = f"Internal console error: {type(error).__name__}."
-            detail = DISK_FULL if is_disk_full(error) else internal
+            detail = DISK_FULL if is_disk_full(error) else explain_encoding(error) or internal
         for step in steps_of(self.job):
             if step["state"] == "running":
                 step["state"] = "aborted" if state == Job.State.ABORTED else "failed"

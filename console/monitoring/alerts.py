@@ -21,6 +21,7 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api.personal_credentials import with_stored_user
+from console.database.encoding import storable
 from console.domain.alerts import (
     BACKUP_FAILED,
     BACKUP_KINDS,
@@ -206,7 +207,13 @@ def _close_if_members_changed(alerts: QuerySet[Alert], problem: Problem) -> None
 
 
 def _members(problem: Problem) -> list[str]:
-    return [name.replace("\0", "") for name in problem.members]  # PostgreSQL can't store NUL
+    return [_stored(name) for name in problem.members]
+
+
+def _stored(text: str, bytes_max: int = 2000) -> str:
+    """Prepare text for the database. Members choose their names and error texts, and PostgreSQL
+    can't store NUL."""
+    return storable(text.replace("\0", "")).encode()[:bytes_max].decode(errors="ignore")
 
 
 def _path(cluster: Cluster | None, problem: Problem) -> str:
@@ -222,9 +229,8 @@ def _record(cluster: Cluster | None, problem: Problem) -> None:
     current = {
         "cluster_name": cluster.name if cluster else "",
         "severity": problem.severity,
-        # Members choose their names and error texts, and PostgreSQL can't store NUL.
-        "title": problem.title.replace("\0", "")[:200],
-        "text": problem.text.replace("\0", "")[:2000],
+        "title": _stored(problem.title, 200),
+        "text": _stored(problem.text),
         "path": _path(cluster, problem),
         "clear_checks": 0,
     }

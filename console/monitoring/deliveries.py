@@ -23,6 +23,7 @@ from django.http.request import split_domain_port, validate_host
 from django.urls import reverse
 from django.utils.timezone import now
 
+from console.database.encoding import storable
 from console.domain.alerts import RETRY_SECONDS_MAX, retry_delay
 from console.encryption import SecretLost, decrypt
 from console.models import Alert, Delivery, NotificationTarget, Silence
@@ -116,7 +117,7 @@ def send_test(recipient: NotificationTarget) -> Delivery:
         payload=payload,
         attempts=1,
         attempted_at=now(),
-        error=error,
+        error=storable(error),
         state=State.FAILED if error else State.DELIVERED,
     )
 
@@ -228,7 +229,7 @@ def attempt(delivery: Delivery) -> None:
         return
     if error := _try_send(delivery.recipient, delivery.payload):
         log.warning("alert for %s was not delivered: %s", delivery.recipient_name, error)
-        row.update(error=error, next_at=now() + retry_delay(number))
+        row.update(error=storable(error), next_at=now() + retry_delay(number))
         if number >= ATTEMPTS_MIN:
             row.filter(alert__resolved_at__lt=now() - RETRY_PERIOD).update(state=State.FAILED)
     else:

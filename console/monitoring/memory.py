@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from console.database.encoding import storable
 from console.models import Cluster, PollMemory
 from kvserver.admin.health.facts import Member, RevisionDrop, RevisionMismatch
 from kvserver.admin.health.model import Health
@@ -129,7 +130,7 @@ def store_memory(cluster: Cluster, memory: Memory) -> None:
 def _member_as_json(member: Member) -> dict[str, Any]:
     return {
         "id": member.hex_id,  # JSON may round 64-bit numbers
-        "name": member.name.replace("\0", ""),  # PostgreSQL can't store NUL
+        "name": storable(member.name.replace("\0", "")),  # PostgreSQL can't store NUL
         "is_learner": member.is_learner,
         "client_urls": member.endpoints,
         "peer_urls": member.peer_urls,

@@ -22,6 +22,7 @@ from django.utils import timezone
 from console.cluster_api import ClusterError, OutcomeUnknown
 from console.cluster_api.member_metrics import Reading, member_metrics
 from console.cluster_api.personal_credentials import monitored_clusters
+from console.database.encoding import storable
 from console.models import Cluster, LeaderChange, Sample
 from console.monitoring.background import CLOCK_SKEW_MAX, exclusive, lease
 from console.monitoring.memory import store_memory
@@ -118,7 +119,7 @@ def record(cluster: Cluster, health: Health, second: int, first_term: int = 0) -
     Sample.objects.bulk_create(_rows(cluster, health, second), ignore_conflicts=True)
     if health.leader is None:
         return  # a change is recorded once a leader is known
-    leader = health.leader.label
+    leader = storable(health.leader.label)
     last = cluster.leader_changes.order_by("pk").last()
     if last is None or last.after != leader or last.term != health.term:
         # Terms repeat after a restore, so this change replaces an old one with the same term.
@@ -179,7 +180,7 @@ def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
             second=second,
             grain_seconds=SAMPLE_SECONDS,
             member=member.hex_id,
-            name=member.label,
+            name=storable(member.label),
             is_up=status is not None,
             is_planned_absence=_is_planned_absence(row),
             is_leader=row.is_leader,

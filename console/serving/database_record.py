@@ -53,5 +53,6 @@ def _configured_database() -> str:
         with contextlib.suppress(ValueError):
             path = path.relative_to(settings.DATA_DIR.resolve())
         return f"the SQLite file {path}"
-    host = database["HOST"] or "localhost"
-    return f"the PostgreSQL database {database['NAME']} at {host}:{database['PORT'] or 5432}"
+    addresses = zip(database["HOST"].split(","), database["PORT"].split(","), strict=True)
+    servers = ",".join(f"{host or 'localhost'}:{port or 5432}" for host, port in addresses)
+    return f"the PostgreSQL database {database['NAME']} at {servers}"

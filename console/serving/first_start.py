@@ -6,39 +6,63 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from django.conf import settings
 from django.core.management import CommandError, call_command
-from django.db import DatabaseError, connection
+from django.core.management.commands.migrate import Command as MigrateCommand
+from django.db import DatabaseError, connection, transaction
 from django.db.migrations.exceptions import MigrationSchemaMissing
 
 from console.encryption import encrypt
 from console.models import LOCAL, Account, Cluster
 from console.monitoring.background import holder_with_other_key
 from console.serving.data_directory import locked
+from console.serving.database_checks import cannot_open, check_database
 
 ADMIN = "admin"
+LOCK = "hashtext('keydeck setup transaction')"
+"""Not the lock of 0.2.0, which a pooler's connection may still hold after an upgrade."""
 
 
 @contextlib.contextmanager
 def setup_lock() -> Iterator[None]:
-    """Make processes that start together set up the database one after the other."""
-    with locked(settings.CONSOLE_DIR), contextlib.closing(connection):
-        check_database()
+    """Make processes that start together set up the database one after the other.
+
+    With PostgreSQL, the whole setup is one transaction, and the lock ends with it. A session's lock
+    would outlast the process in a pooler such as PgBouncer."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(locked(settings.CONSOLE_DIR))
+        stack.callback(connection.close)
         if connection.vendor == "postgresql":
-            connection.cursor().execute("SELECT pg_advisory_lock(hashtext('keydeck setup'))")
+            try:
+                stack.enter_context(transaction.atomic())
+                _lock_transaction()
+            except DatabaseError as error:
+                raise cannot_open(error) from None
+        check_database()
         yield
 
 
-def check_database() -> None:
-    """Raise `CommandError` if the console's database can't be opened."""
-    try:
-        connection.ensure_connection()
-    except DatabaseError as error:
-        reason = str(error).partition("\n")[0]
-        raise CommandError(
-            f"Can't open the console's database: {reason}. Check KEYDECK_DATABASE_URL."
-        ) from None
+def _lock_transaction() -> None:
+    with connection.cursor() as cursor:
+        # A stricter default would hide what the other process commits while this one waits.
+        cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        cursor.execute(f"SELECT pg_try_advisory_xact_lock({LOCK})")
+        if not cursor.fetchone()[0]:
+            print("  Waiting for another console to set up the database.", flush=True)
+            cursor.execute(f"SELECT pg_advisory_xact_lock({LOCK})")
+
+
+class Migrate(MigrateCommand):
+    """Django's `migrate`, for use inside a transaction."""
+
+    def migration_progress_callback(
+        self, action: str, migration: Any = None, fake: bool = False
+    ) -> None:
+        # PostgreSQL alters no table while checks from an earlier migration's writes are pending.
+        if action == "apply_start" and connection.in_atomic_block:
+            connection.check_constraints()
 
 
 def check_keys() -> None:
@@ -61,7 +85,7 @@ def check_keys() -> None:
 def migrate() -> None:
     """Create or update the console's tables. Raises `CommandError` on a database error."""
     try:
-        call_command("migrate", verbosity=0, interactive=False)
+        call_command(Migrate(), verbosity=0, interactive=False)
     except (DatabaseError, MigrationSchemaMissing) as error:
         raise CommandError(
             f"Can't create the console's tables: {error}\nCheck KEYDECK_DATABASE_URL and the"

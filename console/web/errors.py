@@ -29,6 +29,7 @@ from console.cluster_api import (
     Unreachable,
 )
 from console.cluster_api.identity import describe_user
+from console.database.encoding import explain_encoding
 from console.domain.disk_space import DISK_FULL, is_disk_full
 from console.domain.transfer.differences import BadPlan
 from console.encryption import SecretLost
@@ -245,7 +246,7 @@ class ErrorPagesMiddleware(MiddlewareMixin):
         if isinstance(error, ClusterError):
             return cluster_error(request, error, _tried(request))
         if isinstance(error, DataError):  # PostgreSQL rejects NUL characters and overlong text
-            text = "A field is too long or contains a NUL character."
+            text = explain_encoding(error) or "A field is too long or contains a NUL character."
             return plain(request, "Invalid input", text, 400)
         if isinstance(error, SecretLost):
             return plain(request, "A stored secret can't be read", str(error), 500)

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from django.utils import timezone
 
+from console.database.encoding import storable
 from console.domain.byte_text import show
 from console.models import Account, Cluster, VisitedKey
 
@@ -17,7 +18,8 @@ KEY_BYTES_MAX = 2000
 
 
 def can_store(key: bytes) -> bool:
-    return len(show(key).encode()) <= KEY_BYTES_MAX
+    name = show(key)
+    return len(name.encode()) <= KEY_BYTES_MAX and storable(name) == name
 
 
 def remember(account: Account, cluster: Cluster, key: bytes) -> None:
@@ -48,6 +50,9 @@ def visited_keys(account: Account, cluster: Cluster) -> list[VisitedKey]:
 
 
 def is_favourite(account: Account, cluster: Cluster, key: bytes, *, is_prefix: bool) -> bool:
-    return VisitedKey.objects.filter(
-        account=account, cluster=cluster, key=show(key), is_prefix=is_prefix, is_favourite=True
-    ).exists()
+    return (
+        can_store(key)
+        and VisitedKey.objects.filter(
+            account=account, cluster=cluster, key=show(key), is_prefix=is_prefix, is_favourite=True
+        ).exists()
+    )

@@ -10,6 +10,7 @@ from datetime import datetime
 
 from console.cluster_api import snapshot_directory
 from console.cluster_api.continuous_backup import ConnectionRunner
+from console.database.encoding import storable
 from console.encryption import SecretLost
 from console.models import ContinuousBackup
 from console.monitoring.background import lease
@@ -42,7 +43,8 @@ class ContinuousBackups(Ticker):
         wanted = {(row.cluster.pk, row.cluster.changed_at, row.changed_at): row for row in rows}
         self._stop_runners(self._runners.keys() - wanted.keys())
         for version, row in wanted.items():
-            error = self._keep_running(version, row).replace("\0", "")  # PostgreSQL can't store NUL
+            # PostgreSQL can't store NUL.
+            error = storable(self._keep_running(version, row).replace("\0", ""))
             if error != row.error:
                 turned_on.filter(pk=row.pk).update(error=error)
 

@@ -11,8 +11,9 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connection, transaction
 
 from console.models import Account, AuditRow
+from console.serving.database_checks import check_database
 from console.serving.database_record import refuse_other_database
-from console.serving.first_start import ADMIN, check_database
+from console.serving.first_start import ADMIN
 
 
 class Command(BaseCommand):

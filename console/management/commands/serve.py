@@ -21,7 +21,8 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
 from console.serving.data_directory import create_files
-from console.serving.first_start import check_database, register_connection
+from console.serving.database_checks import check_database
+from console.serving.first_start import register_connection
 from console.serving.ports import taken
 from console.serving.supervisor import (
     HOST,
@@ -90,6 +91,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         os.umask(0o077)
         if options["reload"]:
+            check_database()
             register_connection(_connection_name(options), self._endpoints(options, []))
             return
         with suppress(KeyboardInterrupt):

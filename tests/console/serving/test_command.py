@@ -17,7 +17,9 @@ from django.core.management import CommandError, call_command
 from console.main import MACHINE_COMMANDS
 from console.management.commands import reset_password
 from console.models import Account, AuditRow
-from kvserver import __version__
+from console.serving.database_checks import ROLLBACK_GUIDE
+from kvserver import __version__, guides
+from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.support.tiers import sampled
 
@@ -120,6 +122,32 @@ def test_reset_password_changes_only_the_database_that_the_console_uses(tmp_path
     explicit = f"import os; os.environ['KEYDECK_DATABASE_URL'] = {url!r}"
     assert keydeck("reset-password", f"--data-dir={tmp_path / 'typo'}", before=explicit)[0] == 1
     assert (resets(leftover), resets(current)) == (0, 1)
+
+
+@pytest.mark.integration
+def test_every_command_refuses_the_database_of_a_later_release(tmp_path: Path) -> None:
+    def manage(*arguments: str) -> tuple[int, str]:
+        instead = "console.main.main = console.main.manage"
+        return keydeck(*arguments, before=instead, KEYDECK_DATA_DIR=str(tmp_path))
+
+    def record_migration(app: str) -> None:
+        with closing(sqlite3.connect(tmp_path / "console/console.sqlite3")) as database, database:
+            insert = "INSERT INTO django_migrations VALUES (NULL, ?, '0099_later', '2030-01-01')"
+            database.execute(insert, [app])
+
+    assert manage("shell", "-c", "from console.serving.console import prepare; prepare()")[0] == 0
+    record_migration("sessions")  # from a later Django, which any release may be installed with
+    assert keydeck("reset-password", f"--data-dir={tmp_path}")[0] == 0
+
+    record_migration("console")
+    client_port, peer_port = free_ports(2)
+    with_member = ("serve", f"--client-port={client_port}", f"--peer-port={peer_port}", SERVE[-1])
+    commands = (("reset-password",), (*SERVE, "--reload"), SERVE, with_member)
+    results = [keydeck(*command, f"--data-dir={tmp_path}") for command in commands]
+    for status, output in (*results, manage("migrate")):
+        assert status == 1 and "0099_later" in output and "step 3" in output, output
+        assert guides.command(ROLLBACK_GUIDE) in output
+    assert {path.name for path in tmp_path.iterdir()} == {"console"}, "a member has started"
 
 
 def test_reset_password_ends_sessions_and_is_audited(db, monkeypatch) -> None:
