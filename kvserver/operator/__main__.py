@@ -94,14 +94,20 @@ def main(
         log.error(
             "lost the leader election Lease; stopping, because another operator may be active"
         )
-        stopped.set()
+        # Don't wait for the current steps, which can outlast the Lease. Their progress is stored.
+        os._exit(1)
 
     if lease.wait(stopped):
         log.info("this operator is active", holder=identity)
-        threading.Thread(
-            target=lease.keep_renewing, args=(stopped, stop_after_lost_lease), daemon=True
-        ).start()
+        # Renew until the last step has ended, which can be long after a signal.
+        finished = threading.Event()
+        renewals = threading.Thread(
+            target=lease.keep_renewing, args=(finished, stop_after_lost_lease), daemon=True
+        )
+        renewals.start()
         controller.run(namespaces or ("*",), stopped)
+        finished.set()
+        renewals.join()
     lease.release()
 
 

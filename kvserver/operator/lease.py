@@ -37,6 +37,9 @@ class LeaderLease:
         self._identity = identity
         self._lease_seconds = lease_seconds
         self._renew_seconds = lease_seconds / 5
+        self._valid_seconds = lease_seconds - self._renew_seconds
+        """How long a renewal lets this replica work. The rest of the duration is for stopping."""
+        self._valid_until = clock.monotonic() + self._valid_seconds
         self._clock = clock
         self._log = log
         self._is_held = False
@@ -52,15 +55,20 @@ class LeaderLease:
         return not stopped.is_set()
 
     def keep_renewing(self, stopped: threading.Event, on_lost: Callable[[], None]) -> None:
-        """Renew the Lease until `stopped` is set. If the renewals fail for half of the Lease's
-        duration, call `on_lost` and return."""
-        renewed = self._clock.monotonic()
-        while not stopped.wait(self._renew_seconds):
-            if self._try_acquire_or_renew():
-                renewed = self._clock.monotonic()
-            elif self._clock.monotonic() - renewed > self._lease_seconds / 2:
+        """Renew the Lease until `stopped` is set. If the Lease is about to expire, call `on_lost`
+        and return."""
+        while not stopped.wait(min(self._renew_seconds, self._seconds_left())):
+            if self._seconds_left() > 0:
+                # Renew in a thread, because a request's timeout can exceed the time that is left.
+                renewal = threading.Thread(target=self._try_acquire_or_renew, daemon=True)
+                renewal.start()
+                renewal.join(self._seconds_left())
+            if self._seconds_left() <= 0:
                 on_lost()
                 return
+
+    def _seconds_left(self) -> float:
+        return self._valid_until - self._clock.monotonic()
 
     def release(self) -> None:
         """Release the lease, so that another operator doesn't have to wait for it to expire."""
@@ -78,6 +86,7 @@ class LeaderLease:
         """Try to acquire or renew the lease; return whether that succeeded. The API server rejects
         the update if another operator has changed the lease meanwhile."""
         self._is_held = False
+        started = self._clock.monotonic()  # other replicas may see the renewal before its response
         try:
             lease = self._objects.find(Lease, NAME)
             if lease is None:
@@ -93,6 +102,7 @@ class LeaderLease:
                 )
             return False
         self._is_held = True
+        self._valid_until = started + self._valid_seconds
         return True
 
     def _is_expired(self, lease: Any) -> bool:
