@@ -1,13 +1,15 @@
 """Maps a user's single sign-on groups to console roles.
 
-    KEYDECK_OIDC_ROLES="platform=admin, shop=editor@prod, *=viewer"
+    KEYDECK_OIDC_ROLES="platform=admin, shop=editor@prod"
 
-gives members of `platform` the role admin on all clusters and of the console itself, members of
-`shop` the role editor on the cluster `prod`, and all other users the role viewer.
+gives members of `platform` the role admin on all clusters and of the console itself, and members
+of `shop` the role editor on the cluster `prod`. The group `*` stands for all users. A name with a
+comma is written in double quotes.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -15,6 +17,9 @@ from console.domain.roles import Role
 
 EVERYBODY = "*"
 ROLES = {role.label: role for role in Role}
+RULE = re.compile(r'\s*"[^"]*"[^,]*|[^,]+')
+"""Matches the text up to the next comma that isn't in a quoted name."""
+GROUP = re.compile(r'"(?P<quoted>[^"]+)"|[^"].*', re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,16 +55,17 @@ class Access:
 def parse_roles(text: str) -> list[GroupRole]:
     """Parse the value of KEYDECK_OIDC_ROLES. Raises ValueError if it is invalid."""
     rules = []
-    for part in filter(None, (part.strip() for part in text.split(","))):
+    for part in filter(None, (part.strip() for part in RULE.findall(text))):
         group, separator, granted = part.rpartition("=")
         role, at_sign, cluster = granted.strip().partition("@")
-        if not separator or not group.strip() or role not in ROLES or (at_sign and not cluster):
+        name = GROUP.fullmatch(group.strip())
+        if not separator or not name or role not in ROLES or (at_sign and not cluster):
             known = ", ".join(ROLES)
             raise ValueError(
                 f"invalid rule {part!r}; expected GROUP=ROLE or GROUP=ROLE@CLUSTER, "
-                f"where ROLE is one of {known}"
+                f"where ROLE is one of {known}. Put a GROUP with commas in double quotes"
             )
-        rules.append(GroupRole(group.strip(), ROLES[role], cluster.strip()))
+        rules.append(GroupRole(name["quoted"] or name[0], ROLES[role], cluster.strip()))
     return rules
 
 
