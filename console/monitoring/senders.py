@@ -21,7 +21,8 @@ from urllib.parse import quote, unquote, urlsplit
 
 import requests
 
-from console.domain.email_errors import email_error
+from console.domain.email_errors import EXCEPTION, email_error
+from console.domain.https import certificate_problem, verify_option
 from console.domain.incidents import (
     OPSGENIE_SERVICES,
     default_options,
@@ -46,7 +47,7 @@ TIMED_OUT = "No response in time"
 # Silence these libraries, because their log messages can contain secret addresses.
 logging.getLogger("apprise").propagate = False
 logging.getLogger("urllib3").setLevel(logging.ERROR)
-# apprise logs why an email failed only at this level. `_notify` reads that from the call's result.
+# apprise logs why a connection failed only at this level. `_notify` reads it from the result.
 logging.getLogger("apprise").setLevel(logging.DEBUG)
 
 
@@ -79,7 +80,7 @@ def send(address: str, payload: dict[str, Any]) -> None:
             _check_host(address)
             service = _service(address, payload)
             if service is None:
-                _post(address, payload)
+                _post(address, payload, verify=verify_option())
             elif service.service_name in OPSGENIE_SERVICES and payload["state"] == "resolved":
                 _close_in_opsgenie(service, payload)
             else:
@@ -123,6 +124,8 @@ def _service(address: str, payload: dict[str, Any] | None = None) -> Any:
         service = Apprise.instantiate(arguments, asset=asset, suppress_exceptions=False)
     service.optional = False  # otherwise apprise reports a failure as a success
     service.redirects = False
+    # apprise passes this attribute on to `requests`. It is False if the address has verify=no.
+    service.verify_certificate = service.verify_certificate and verify_option()
     service.overflow_mode = OverflowMode.TRUNCATE
     return service
 
@@ -147,7 +150,8 @@ def _post(
     address: str,
     payload: dict[str, Any],
     headers: dict[str, str] | None = None,
-    verify: bool = True,
+    *,
+    verify: str | bool,
 ) -> None:
     try:
         with requests.post(
@@ -162,8 +166,8 @@ def _post(
             status = response.status_code
     except requests.Timeout:
         raise SendError(TIMED_OUT) from None
-    except requests.exceptions.SSLError:
-        raise SendError("TLS handshake failed") from None
+    except requests.exceptions.SSLError as error:
+        raise SendError(_certificate_error(str(error)) or "TLS handshake failed") from None
     except requests.ConnectionError:
         raise SendError("Connection failed") from None
     if not 200 <= status < 300:
@@ -193,14 +197,18 @@ def _notify(service: Any, payload: dict[str, Any]) -> None:
 
     _check_audience(service)
     text = alert_text(service, payload)
-    is_email = service.service_name == "E-Mail"
-    level = logging.DEBUG if is_email else logging.WARNING
     with Apprise(service).notify(
-        text.body, text.title, text.type, body_format=text.format, log_level=level
+        text.body, text.title, text.type, body_format=text.format, log_level=logging.DEBUG
     ) as result:
-        if not result:
-            lines = [log.message for log in result.logs()]
-            raise SendError(email_error(lines) if is_email else _service_error(lines))
+        if result:
+            return
+        logs = list(result.logs())
+    if service.service_name == "E-Mail":
+        raise SendError(email_error([log.message for log in logs]))
+    # The other lines of the debug level contain the message and the response's body.
+    lines = [log.message for log in logs if log.level != "DEBUG"]
+    exceptions = [log.message for log in logs if log.message.startswith(EXCEPTION)]
+    raise SendError(_certificate_error(" ".join(exceptions)) or _service_error(lines))
 
 
 def _check_audience(service: Any) -> None:
@@ -209,6 +217,11 @@ def _check_audience(service: Any) -> None:
         raise SendError("The URL has no valid email address")
     if service.service_name in ("Emby", "Jellyfin") and not service.sessions():
         raise SendError("No session was found that can show the message")
+
+
+def _certificate_error(exception: str) -> str | None:
+    problem = certificate_problem(exception)
+    return problem and f"The server's {problem}"
 
 
 def _service_error(lines: Sequence[str]) -> str:

@@ -120,6 +120,7 @@ class ClientConfig:
 
     endpoints: tuple[Endpoint, ...]
     tls_ca: bytes | None = None
+    """The authorities to trust, or None for those of the machine (authorities.py)."""
     tls_certificate: bytes | None = None
     tls_key: bytes | None = field(default=None, repr=False)
     tls_files: tuple[str | PathLike[str] | None, ...] = (None, None, None)
@@ -154,8 +155,6 @@ class ClientConfig:
         if bool(self.tls_certificate) != bool(self.tls_key):
             raise ValueError("the client certificate and its key must be given together")
         has_tls = any(endpoint.is_tls for endpoint in self.endpoints)
-        if has_tls and self.tls_ca is None:
-            object.__setattr__(self, "tls_ca", _system_certificates())
         if has_tls and self.tls_ca == b"":
             # Reject an empty CA file, because gRPC would silently trust its bundled authorities.
             raise ValueError("the CA file is empty")
@@ -236,12 +235,6 @@ def _parse_endpoints(endpoints: str | Iterable[str], has_tls_options: bool) -> t
     if prefers_tls and not any(endpoint.is_tls for endpoint in parsed):
         raise ValueError("options for TLS need an https:// endpoint, but all endpoints use http://")
     return parsed
-
-
-def _system_certificates() -> bytes | None:
-    """Return the operating system's CA certificates. By default gRPC would use its bundled ones."""
-    path = ssl.get_default_verify_paths().cafile
-    return Path(path).read_bytes() if path else None
 
 
 def _check_values(options: Options) -> None:

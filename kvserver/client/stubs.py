@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from inspect import unwrap
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +17,7 @@ from typing import Any
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 
+from kvserver.client.authorities import system_authorities
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.forks import keep_grpc_initialized, uses_gevent
 from kvserver.client.waiting import in_thread, is_blocking, monotonic, run, wake_job
@@ -186,6 +189,14 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
         return "the stream ended without an answer"
 
 
+def _shortest_form(host: str) -> str:
+    """Shorten an IPv6 address, because gRPC compares it with a certificate's addresses as text."""
+    try:
+        return socket.inet_ntop(socket.AF_INET6, socket.inet_pton(socket.AF_INET6, host))
+    except (OSError, ValueError):
+        return host
+
+
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     if uses_gevent():
         from grpc.experimental.gevent import init_gevent
@@ -193,7 +204,8 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         init_gevent()  # without it, a waiting call stops all greenlets
     keep_grpc_initialized()
     # Remove a trailing dot, because TLS forbids it (RFC 6066 §3) and etcd rejects it.
-    name = config.server_name_of(endpoint).removesuffix(".")
+    name = _shortest_form(config.server_name_of(endpoint).removesuffix("."))
+    endpoint = replace(endpoint, host=_shortest_form(endpoint.host))
     options = [
         *OPTIONS,
         # Despite its name, this is the time for connecting, including the TLS handshake.
@@ -213,8 +225,9 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     if not endpoint.is_tls:
         return unwrap(api.insecure_channel)(endpoint.target, options=options)
     config = config.renewed()
+    authorities = config.tls_ca or system_authorities()
     credentials = grpc.ssl_channel_credentials(
-        root_certificates=config.tls_ca and plain_pem(config.tls_ca),
+        root_certificates=authorities and plain_pem(authorities),
         private_key=config.tls_key and plain_pem(config.tls_key),
         certificate_chain=config.tls_certificate and plain_pem(config.tls_certificate),
     )

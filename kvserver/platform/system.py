@@ -6,6 +6,7 @@ branch for macOS on Linux."""
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import errno
 import fcntl
@@ -49,6 +50,7 @@ if sys.platform == "linux":
     """The socket option for the idle seconds before the first keep-alive probe."""
 
     _LIBC = ctypes.CDLL(None)
+    _MFD_CLOEXEC = 1
     _PUNCH_HOLE = 0x03  # FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE
     _F_OFD_SETLK = 37  # `fcntl` lacks it if it was built for an old glibc
     _PR_SET_PDEATHSIG = 1
@@ -126,6 +128,17 @@ if sys.platform == "linux":
             sets[0] = sets[1] & _CAP_DAC_READ_SEARCH
             _LIBC.capset(header, sets)
 
+    def temporary_copy(data: bytes) -> str:
+        """Return the path of a file with `data`, which this process can open until it exits. On
+        Linux, the file is in memory, so a full disk doesn't matter."""
+        # Builds of Python for old C libraries may lack `os.memfd_create`.
+        handle = _LIBC.memfd_create(b"keydeck", _MFD_CLOEXEC)
+        if handle < 0:
+            raise OSError("memfd_create failed")
+        with open(handle, "wb", closefd=False) as file:
+            file.write(data)
+        return f"{OPEN_FILES_DIRECTORY}/{handle}"
+
 else:
     BAD_SECTOR = (errno.EIO, errno.EBADMSG)
     POWER_SIGNALS = ()
@@ -171,3 +184,11 @@ else:
 
     def keep_right_to_read() -> None:
         """Do nothing, because macOS has no capabilities."""
+
+    def temporary_copy(data: bytes) -> str:
+        import tempfile  # slow to import, and rarely needed
+
+        with tempfile.NamedTemporaryFile(delete=False) as file:
+            atexit.register(os.unlink, file.name)
+            file.write(data)
+            return file.name

@@ -8,7 +8,6 @@ This module isn't imported until the first sign-in, because importing authlib ta
 from __future__ import annotations
 
 import logging
-import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -24,6 +23,7 @@ from django.http import HttpRequest, HttpResponse
 from joserfc.errors import JoseError
 
 from console.domain.accounts.group_roles import needs_groups
+from console.domain.https import certificate_problem, verify_option
 
 logger = logging.getLogger(__name__)
 
@@ -155,12 +155,12 @@ class _Client(DjangoOAuth2App):
 
 def _client() -> Any:
     return _registered_client(
-        settings.OIDC_ISSUER, settings.OIDC_CLIENT_ID, settings.OIDC_CLIENT_SECRET
+        settings.OIDC_ISSUER, settings.OIDC_CLIENT_ID, settings.OIDC_CLIENT_SECRET, verify_option()
     )
 
 
 @cache
-def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
+def _registered_client(issuer: str, client_id: str, client_secret: str, verify: str | bool) -> Any:
     return OAuth().register(
         "provider",
         client_cls=_Client,
@@ -171,8 +171,7 @@ def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
             "code_challenge_method": "S256",
             "encode_client_credentials": False,  # see `_credential_forms`
             "default_timeout": REQUEST_TIMEOUT_SECONDS,
-            # Trust the system's CA certificates instead of the list that `requests` includes.
-            "verify": ssl.get_default_verify_paths().cafile or True,
+            "verify": verify,
         },
     )
 
@@ -183,6 +182,8 @@ def _as_provider_error() -> Iterator[None]:
         yield
     except requests.RequestException as error:
         logger.warning("A request to the OpenID provider failed: %s", error)
+        if problem := certificate_problem(str(error)):
+            raise ProviderError(f"the provider's {problem}") from error
         raise ProviderError(
             "the provider isn't responding correctly. Try again later. The console's log has the "
             "details."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -56,8 +57,10 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def running_webhook(*statuses: int) -> Iterator[Webhook]:
+def running_webhook(*statuses: int, tls: ssl.SSLContext | None = None) -> Iterator[Webhook]:
     with Webhook(statuses or (200,)) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         try:
             yield server

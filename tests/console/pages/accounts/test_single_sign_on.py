@@ -22,6 +22,7 @@ from console.pages.accounts.single_sign_on import NotAllowed, account_of
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, states, text_of
 from tests.support.access.certificates import Authority
+from tests.support.access.machine_trust import PLACES, install_authority
 from tests.support.programs.oidc_provider import CLIENT, PASSWORD, Provider, running_provider
 
 pytestmark = pytest.mark.django_db
@@ -112,19 +113,19 @@ def test_sso_member_of_the_admin_group_becomes_a_console_admin() -> None:
     assert sign_in("ada").wsgi_request.user.is_admin
 
 
+@pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(("is_trusted", "status"), [(True, 302), (False, 502)])
 def test_sso_trusts_the_certificate_authorities_of_the_system(
-    settings: Any, tmp_path, monkeypatch, is_trusted: bool, status: int
+    settings: Any, tmp_path, monkeypatch, place: str, is_trusted: bool, status: int
 ) -> None:
     authority, tls = Authority(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("provider", "127.0.0.1").write(tmp_path, "provider"))
-    (tmp_path / "ca.crt").write_bytes((authority if is_trusted else Authority()).certificate)
-    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
-    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
-        monkeypatch.delenv(name, raising=False)
+    install_authority(authority if is_trusted else Authority(), place, tmp_path, monkeypatch)
     with running_provider({}, tls) as server:
         settings.OIDC_ISSUER = server.issuer
-        assert Browser().get(reverse("sso_start")).status_code == status
+        response = Browser().get(reverse("sso_start"))
+    assert response.status_code == status
+    assert ("certificate is not trusted" in response.text) != is_trusted
 
 
 def test_form_of_an_sso_account_says_that_the_provider_sets_its_roles() -> None:
@@ -240,7 +241,16 @@ def test_highest_role_of_a_users_groups_applies() -> None:
     assert access_of(rules, []).clusters == {"test": Role.VIEWER}
 
 
-@pytest.mark.parametrize("text", ["a", "=viewer", "a=boss", "a=@prod", "a=admin@"])
+def test_quoted_group_may_contain_commas() -> None:
+    rules = parse_roles('a=viewer, "CN=Ops,OU=admin,DC=com" = editor@prod,"b, c"=admin,x=y=viewer')
+    assert [rule.group for rule in rules] == ["a", "CN=Ops,OU=admin,DC=com", "b, c", "x=y"]
+    assert access_of(rules, ["CN=Ops,OU=admin,DC=com"]).clusters == {"prod": Role.EDITOR}
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["a", "=viewer", "a=boss", "a=@prod", "a=admin@", "CN=a,DC=b=admin", '"a=admin', '""=admin'],
+)
 def test_invalid_group_role_mapping_is_rejected_with_the_expected_syntax(text: str) -> None:
     with pytest.raises(ValueError, match="GROUP=ROLE"):
         parse_roles(text)
