@@ -4,4 +4,4 @@ description: Keydeck, an etcd-compatible key-value server, its operator and its 
 type: application
 version: 0.3.0
 appVersion: 0.3.0
-kubeVersion: ">=1.28.0-0"
+kubeVersion: ">=1.29.0-0"  # the CRDs' rules call quantity()
