@@ -72,7 +72,7 @@ VARIABLES = {
     "KEYDECK_OIDC_ROLES": Variable(
         "",
         "Maps the provider's groups to console roles, for example `platform=admin, "
-        "shop=editor@CLUSTER, *=viewer`. CLUSTER is the name in the cluster's page addresses.",
+        "shop=editor@CLUSTER`. CLUSTER is the name in the cluster's page addresses.",
     ),
     "KEYDECK_OIDC_GROUPS_CLAIM": Variable("groups", "The claim that lists a person's groups."),
     "KEYDECK_OIDC_SCOPE": Variable(
@@ -204,7 +204,7 @@ def client_address(peer: str, forwarded_for: str, proxies: list[Network]) -> str
     client = peer
     for word in reversed([*forwarded_for.split(","), peer]):
         try:
-            address = ip_address(word.strip())
+            address = ip_address(_without_port(word.strip()))
         except ValueError:
             return client
         address = getattr(address, "ipv4_mapped", None) or address
@@ -212,6 +212,12 @@ def client_address(peer: str, forwarded_for: str, proxies: list[Network]) -> str
         if not any(address in network for network in proxies):
             return client
     return client
+
+
+def _without_port(address: str) -> str:
+    """Some proxies, such as Azure's Application Gateway, send `IPv4:port` or `[IPv6]:port`."""
+    found = re.fullmatch(r"([\d.]+):\d+|\[(.+)\](?::\d+)?", address)
+    return (found[1] or found[2]) if found else address
 
 
 def read_or_random(path: Path) -> str:
