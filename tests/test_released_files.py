@@ -3,15 +3,21 @@ tests/e2e/test_upgrade.py starts servers and consoles on their data directories.
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import pytest
 
+from kvserver import __version__
+from kvserver.admin.access.document import read_access_file
+from kvserver.admin.access.model import Directory as AccessDirectory
+from kvserver.admin.access.model import Permission
 from kvserver.admin.snapshot_files import backup_records
 from kvserver.admin.values.key_files import read_entries
 from kvserver.backup import (
+    ChangeLog,
     Target,
     TargetError,
     init_backup,
@@ -24,7 +30,18 @@ from kvserver.backup.target import Directory
 from kvserver.client.key_ranges import prefix_range
 from kvserver.machine.state import decrypt, parse_invitation, parse_state
 from kvserver.proto import kv_pb2
-from tests.fixtures.releases import backup_directories, releases, serialized, unpack, unpack_data
+from kvserver.storage.directory_file import read_directories
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.member_record import WHOLE_DIRECTORY, read_record
+from kvserver.tools.kvutl.main import run as kvutl
+from tests.fixtures.releases import (
+    backup_directories,
+    releases,
+    releases_since,
+    serialized,
+    unpack,
+    unpack_data,
+)
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 WITHOUT_BACKUP = {"e3f63ad7", "48ab9e6"}
@@ -34,11 +51,12 @@ def values_of(keys: list[str]) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in map(kv_pb2.KeyValue.FromString, map(bytes.fromhex, keys))}
 
 
-@pytest.mark.parametrize("kind", ["data", "forced", "machine"])
+@pytest.mark.parametrize("kind", ["data", "forced", "restored", "refilled", "machine"])
 def test_newest_released_version_has_a_fixture(kind: str) -> None:
     changelog = (REPOSITORY / "CHANGELOG.md").read_text()
     newest = re.findall(r"^## \[(.+)\] - \d{4}-\d\d-\d\d", changelog, re.MULTILINE)[0]
-    assert newest in releases(kind), f"see RELEASING.md, and write {kind}-{newest}.tar.xz"
+    has_fixture = {newest, __version__} & set(releases(kind))
+    assert has_fixture, f"see RELEASING.md, and write {kind}-{newest}.tar.xz"
 
 
 @pytest.mark.parametrize("release", releases("data"))
@@ -53,6 +71,36 @@ def test_snapshots_and_exports_have_all_keys(release: str, tmp_path: Path) -> No
     for kind in ("ndjson", "yaml"):
         with (tmp_path / f"export.{kind}").open("rb") as file:
             assert {entry.key: entry.value for entry in read_entries(file, kind)} == values
+
+
+@pytest.mark.parametrize("release", releases_since("0.3.0", "forced"))
+def test_snapshot_from_before_a_forced_start_has_the_history(release: str, tmp_path: Path) -> None:
+    unpack("forced", release, tmp_path)
+    before = json.loads((tmp_path / "expected.json").read_text())["before_force"]
+    [path] = tmp_path.glob("data/member/member/before-force-*.db")
+    assert kvutl(["snapshot", "verify", str(path)]) == 0
+    versions = serialized(one.kv for piece in backup_records(str(path)) for one in piece)
+    assert {*before["keys"], *before["oldest_keys"]} <= set(versions)
+
+
+@pytest.mark.parametrize("release", releases_since("0.3.0", "data"))
+def test_export_of_users_and_roles_has_the_permissions(release: str, tmp_path: Path) -> None:
+    unpack("data", release, tmp_path)
+    with (tmp_path / "access.yaml").open("rb") as file:
+        assert read_access_file(file).directory == AccessDirectory(
+            roles={"read-keys": (Permission(b"key/", b"key0", "read"),)},
+            users={"reader": frozenset({"read-keys"})},
+        )
+
+
+@pytest.mark.parametrize("release", releases_since("0.3.0", "data"))
+def test_index_of_a_continuous_backup_has_the_author(release: str, tmp_path: Path) -> None:
+    revision = unpack_data(release, tmp_path)["backup"]["revision"]
+    [directory] = backup_directories(tmp_path / "data")
+    changes = ChangeLog(read_catalog(open_target(str(directory))).periods)
+    [entry] = [entry for span in changes.spans(prefix_range(b"after")) for entry in span.entries]
+    assert (entry.key, entry.revision) == (b"after the backup's snapshot", revision)
+    assert entry.author.user == "(for viewer)", "an index that was built again has no authors"
 
 
 @pytest.mark.parametrize("release", sorted(set(releases("data")) - WITHOUT_BACKUP))
@@ -99,6 +147,24 @@ def test_interrupted_conversion_of_a_backup_keeps_its_objects_and_can_be_repeate
     assert not any(path.exists() for path in early)
 
 
+@pytest.mark.parametrize("release", releases("refilled"))
+def test_refilled_directory_has_its_generation_its_repair_and_its_keys(
+    release: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The member can't be started, because its cluster needs the other voter."""
+    unpack("refilled", release, tmp_path)
+    before = json.loads((tmp_path / "expected.json").read_text())["member"]
+    directory = str(tmp_path / "data/member/member")
+    known = read_directories(RealFileSystem(), directory)
+    assert len(known.ids) == 2 and known.digest == 0
+    assert known.generation == known.generations[before["member_id"]] > 0
+    record = read_record(RealFileSystem(), directory)
+    assert [repair.part for repair in record.repairs] == [WHOLE_DIRECTORY]
+    assert kvutl(["check", str(tmp_path / "data/member")]) == 0
+    assert kvutl(["hashkv", f"{directory}/snap/db"]) == 0
+    assert str(before["hash"]) in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("release", releases("machine"))
 def test_machine_file_invitation_and_shared_settings_agree(release: str, tmp_path: Path) -> None:
     unpack("machine", release, tmp_path)
@@ -107,6 +173,7 @@ def test_machine_file_invitation_and_shared_settings_agree(release: str, tmp_pat
     invitation = parse_invitation((tmp_path / "invitation.json").read_text())
     shared = decrypt((tmp_path / "settings-key").read_bytes(), state.authorities)
     assert (state.name, state.address, state.is_finished) == ("m1", "127.0.0.1", True)
+    assert state.has_later_variables == (release in releases_since("0.3.0", "machine"))
     assert invitation.authorities == state.authorities
     for settings in (state.settings, invitation.settings, shared):
         assert (settings.cluster_id, settings.aliases) == (0x1234, ["etcd.example.com"])

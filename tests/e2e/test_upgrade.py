@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from html import unescape
 from pathlib import Path
 from typing import Any
@@ -16,22 +16,24 @@ import pytest
 from kvserver.backup import open_target, read_catalog, read_keys, verify
 from kvserver.client import Client
 from kvserver.client.key_ranges import prefix_range
-from kvserver.proto import changes_pb2
+from kvserver.proto import changes_pb2, clients_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.console.support.serving import ServeProcess
 from tests.fixtures.releases import (
     PASSWORD,
+    SECONDS_MAX,
     Visitor,
     backup_directories,
     describe,
     releases,
     serialized,
+    token_of,
     unpack,
     unpack_data,
 )
 from tests.support import grpc_stubs as services
-from tests.support.members.servers import KEYDECK_COMMAND, keydeck_server, running
+from tests.support.members.servers import KEYDECK_COMMAND, keydeck_server, running, wait_until
 
 WITHOUT_AUTHORS = {"e3f63ad7"}
 
@@ -93,6 +95,39 @@ def test_member_after_a_forced_start_keeps_its_data_and_its_revision(
     server = keydeck_server(tmp_path / "data" / "member", name="keydeck")
     with running(server) as member, member.channel() as channel:
         assert describe(channel) == before
+
+
+@pytest.mark.parametrize("release", releases("restored"))
+def test_restored_member_raises_its_revision_at_its_first_start(
+    release: str, tmp_path: Path
+) -> None:
+    unpack("restored", release, tmp_path)
+    before = json.loads((tmp_path / "expected.json").read_text())["unstarted"]
+    server = keydeck_server(tmp_path / "data" / "unstarted", name="keydeck")
+    with running(server) as member, member.channel() as channel:
+        found = services.KVStub(channel).Range(rpc.RangeRequest(key=b"\0", range_end=b"\0"))
+    assert serialized(found.kvs) == before["keys"]
+    assert found.header.revision > 2**32
+
+
+@pytest.mark.parametrize("release", releases("restored"))
+def test_restored_member_keeps_its_raised_revision_and_the_last_use_of_users(
+    release: str, tmp_path: Path
+) -> None:
+    unpack("restored", release, tmp_path)
+    before = json.loads((tmp_path / "expected.json").read_text())
+    assert before["member"]["revision"] > 2**32 and all(before["last_use"].values())
+    member = keydeck_server(tmp_path / "data" / "member", name="keydeck")
+    with ExitStack() as stack:
+        member.spawn()  # `start` waits for a read, which authentication refuses
+        stack.callback(member.terminate)
+        wait_until(lambda: "ready to serve" in member.log(), SECONDS_MAX, "the member")
+        channel = stack.enter_context(member.channel())
+        root = token_of(channel, "root")
+        used = services.ClientsStub(channel).LastUse(clients_pb2.LastUseRequest(), metadata=root)
+        assert {"since": used.since, "reader": used.times["reader"]} == before["last_use"]
+        services.AuthStub(channel).AuthDisable(rpc.AuthDisableRequest(), metadata=root)
+        assert describe(channel) == before["member"]
 
 
 def author_of(channel: grpc.Channel, revision: int) -> changes_pb2.Author:
@@ -161,9 +196,15 @@ def check_jobs(console: ServeProcess, admin: Visitor, client: Client, jobs: dict
         return admin.path
 
     finished = f"/c/local/keys/jobs/{jobs['finished']}"
-    assert "Delete /deleted/" in admin.open(finished)
+    page = admin.open(finished)
+    assert "Delete /deleted/" in page and f"{finished}/undo" in page
     apply(f"{finished}/undo")
     assert folder("/deleted/") == numbered(3)
+
+    if "undone" in jobs:
+        undone = f"/c/local/keys/jobs/{jobs['undone']}"
+        page = admin.open(undone)
+        assert "Delete /undone/" in page and f"{undone}/undo" not in page
 
     apply(jobs["preview"])
     assert (folder("/draft/"), folder("/final/")) == ({}, numbered(3))

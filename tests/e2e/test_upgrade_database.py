@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.console.support.postgres import running_postgres
-from tests.fixtures.releases import PASSWORD, releases, unpack, unpack_data
+from tests.fixtures.releases import PASSWORD, releases, releases_since, unpack, unpack_data
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 EARLY_RELEASES = {"e3f63ad7", "48ab9e6", "b4e59db1", "a0b638f2"}
@@ -113,6 +113,21 @@ def test_first_start_keeps_all_rows_and_secrets(
     if original.exists():
         assert original.stat().st_mode & 0o777 == 0o600
         assert tables_of(original) == before
+
+
+@pytest.mark.parametrize("release", releases_since("0.3.0", "data"))
+def test_damaged_snapshots_leader_transfers_and_audit_ids_keep_their_meaning(
+    release: str, tmp_path: Path
+) -> None:
+    unpack_data(release, tmp_path)
+    script = """
+from console.models import AuditRow, Snapshot
+admin = Account.objects.get(username="admin")
+print(other.snapshots.get(state=Snapshot.State.DAMAGED).file, other.leader_transfers.get().member)
+print(AuditRow.objects.get(account_uid=admin.uid, cluster_uid=other.uid).target)
+"""
+    printed = manage(tmp_path, "shell", "--command", START + script)
+    assert printed.splitlines()[1:] == ["other/damaged.db abc", "greeting"]
 
 
 def test_killed_conversion_changes_nothing_and_a_finished_one_is_not_repeated(
