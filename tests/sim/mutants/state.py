@@ -57,8 +57,8 @@ def repeats_proposals_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> 
     twice."""
     build = MemberParts.__init__
 
-    def build_and_plant(self: MemberParts, *arguments: Any) -> None:
-        build(self, *arguments)
+    def build_and_plant(self: MemberParts, *arguments: Any, **options: Any) -> None:
+        build(self, *arguments, **options)
         note_leader = self.leadership.note_leader
 
         def note_and_repeat(new: int) -> None:
