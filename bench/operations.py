@@ -84,8 +84,10 @@ def measure(kind: str, snapshot: Path, keys: int) -> dict[str, float]:
         with timed("restore a snapshot"):
             restore_one_of_three(kind, snapshot, directory / "restored")
         shutil.rmtree(directory / "restored")
-        restore(kind, snapshot, first, [first])
-        first.start()
+        with timed("restore a snapshot and get the first answer"):
+            restore(kind, snapshot, first, [first])
+            first.spawn()
+            read_last_key(first)
         expect_keys(count(first), keys, f"the restored {kind}")
 
         with timed("save a snapshot"):
