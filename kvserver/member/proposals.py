@@ -6,8 +6,8 @@ A proposal is in one of three collections of `ProposalQueue`:
   during a WAL write or a leadership transfer. They leave as one batch.
 - `appended`: added to the log by this member, as the leader. When the entry is committed, its index
   and term identify the proposal, and thus the client that waits.
-- `forwarded`: sent to the leader. The index is unknown, so the entry's data, which contains the
-  request ID, identifies the proposal.
+- `forwarded`: sent to the leader. The index is unknown, so the request ID in the entry's data
+  identifies the proposal.
 
 Once raft has accepted a proposal, it is never retried, because it could be applied twice
 (spec/cluster.md §4)."""
@@ -26,7 +26,7 @@ from kvserver.membership.ids import RequestIds
 from kvserver.raft.errors import DropReason, ProposalDropped
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChange, ConfChangeType
-from kvserver.wire.internal_request import RequestHeaderEncoder
+from kvserver.wire.internal_request import RequestHeaderEncoder, request_id_of
 
 LAST_KIND_IN_ALL_RELEASES: Final = int(Kind.LEASE_REVOKE)
 """Operations whose `Kind` number is at most this value are understood by all etcd releases, so they
@@ -107,8 +107,8 @@ class ProposalQueue:
         """Proposals that haven't been passed to raft yet."""
         self.appended: dict[int, Proposal] = {}
         """Proposals that are in this member's log and not applied yet, by entry index."""
-        self.forwarded: dict[bytes, Proposal] = {}
-        """Proposals that were sent to the leader and not applied yet, by entry data."""
+        self.forwarded: dict[int, Proposal] = {}
+        """Proposals that were sent to the leader and not applied yet, by request ID."""
         self._new_leader: tuple[int, float] | None = None
         """The term of the newest leader that has committed an entry, and the time of its first
         commit."""
@@ -242,7 +242,7 @@ class ProposalQueue:
         term = self._node.term
         for proposal in proposals:
             proposal.term = term
-            self.forwarded[proposal.data] = proposal
+            self.forwarded[proposal.request_id] = proposal
 
     # -- outcomes
 
@@ -259,7 +259,10 @@ class ProposalQueue:
                 return proposal
             # Another leader's entry has taken the proposal's index. Report an unknown outcome.
             proposal.fail(errors.TimeoutDueToLeaderFail())
-        return self.forwarded.pop(data, None) if self.forwarded else None
+        proposal = self.forwarded.get(request_id_of(data)) if self.forwarded else None
+        if proposal is None or proposal.data != data:
+            return None
+        return self.forwarded.pop(proposal.request_id)
 
     def take_conf_waiter(self, request_id: int) -> Waiter | None:
         """Remove and return the `Waiter` for the conf change with this request ID, if there is

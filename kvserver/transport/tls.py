@@ -211,7 +211,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:
             self.abort()
             return
-        self._socket.write(b"".join(records))
+        self._socket.writelines(records)
 
     def close(self) -> None:
         """Send the TLS close_notify alert, and discard further input until the client closes the

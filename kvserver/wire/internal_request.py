@@ -12,7 +12,7 @@ from kvserver.proto import internal_pb2
 from kvserver.wire.decoding import decode_trusted
 from kvserver.wire.fields import BYTES
 from kvserver.wire.plain_requests import extent
-from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, varint
+from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, read_varint, varint
 
 _HEADER_FIELD: Final = 100
 _HEADER_TAG: Final = varint(_HEADER_FIELD << 3 | BYTES)
@@ -86,6 +86,24 @@ def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
         if data[position] < 0x80:  # the last byte of the ID
             return data[0] >> 3, data[start:end], data[position + 1 :]
     return 0, b"", b""
+
+
+def request_id_of(data: bytes) -> int:
+    """Return the request ID in an entry that Keydeck has encoded. For any other data, the result is
+    an arbitrary number."""
+    try:
+        at = 0
+        if data[0] != _ID_TAG:  # not a legacy request
+            if not data.startswith(_HEADER_TAG):  # skip the operation, whose tag has one byte
+                size, at = read_varint(data[: VARINT_BYTES_MAX + 1], 1)
+                at += size
+            at += len(_HEADER_TAG)
+            _, length_bytes = read_varint(data[at : at + VARINT_BYTES_MAX], 0)
+            at += length_bytes
+        request_id, _ = read_varint(data[at + 1 : at + 1 + VARINT_BYTES_MAX], 0)
+    except IndexError:
+        return 0
+    return request_id
 
 
 def decode_internal_request(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:

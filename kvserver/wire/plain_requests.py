@@ -94,25 +94,34 @@ class PlainTxn:
 
 def plain_put(body: bytes) -> PlainPut | None:
     """Decode a `PutRequest` with at most a key, a value and a lease. Return None for others."""
-    size = len(body)
-    if size < 3 or body[0] != KEY_TAG:
+    return _put_in(body, 0, len(body))
+
+
+def _put_in(body: bytes, first: int, last: int) -> PlainPut | None:
+    """Like `plain_put(body[first:last])`, without that copy of the value. `encoded` is empty for a
+    put that is only a part of `body`."""
+    if last - first < 3 or last > len(body) or body[first] != KEY_TAG:
         return None
-    start, end = extent(body, 1)
-    if not start < end <= size:
+    encoded = b"" if first else body
+    start, end = extent(body, first + 1)
+    if not start < end <= last:
         return None
-    if end == size:
-        return PlainPut(body, body[start:], b"")
-    if end + 3 > size or body[end] != VALUE_TAG:
+    key = body[start:end]
+    if end == last:
+        return PlainPut(encoded, key, b"")
+    if end + 3 > last or body[end] != VALUE_TAG:
         return None
     value_start, value_end = extent(body, end + 1)
-    if value_end == size:
-        return PlainPut(body, body[start:end], body[value_start:])
-    if value_start == value_end or value_end + 1 >= size or body[value_end] != LEASE_TAG:
+    if value_start == value_end:
         return None
-    lease = _exact_varint(body, value_end + 1, size)
-    if lease <= 0:
-        return None
-    return PlainPut(body, body[start:end], body[value_start:value_end], lease)
+    lease = 0
+    if value_end != last:
+        if value_end + 1 >= last or body[value_end] != LEASE_TAG:
+            return None
+        lease = _exact_varint(body, value_end + 1, last)
+        if lease <= 0:
+            return None
+    return PlainPut(encoded, key, body[value_start:value_end], lease)
 
 
 def plain_get(body: bytes) -> tuple[bytes, bool]:
@@ -169,7 +178,7 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
     put = None
     deleted = b""
     if body[start] == PUT_OP_TAG:
-        put = plain_put(body[change_start:change_end])
+        put = _put_in(body, change_start, change_end)
     elif body[start] == DELETE_OP_TAG:
         deleted = _only_key(body[change_start:change_end])
     if put is None and not deleted:
@@ -218,7 +227,7 @@ def _exact_varint(body: bytes, position: int, end: int) -> int:
 
 def extent(data: bytes, position: int) -> tuple[int, int]:
     """Return the start and end offsets of a protobuf field's content, given the `position` of its
-    length. Return (0, 0) if the length is 64 kB or more, or isn't minimally encoded. `position`
+    length. Return (0, 0) if the length is 2 MiB or more, or isn't minimally encoded. `position`
     must not be the last byte of `data`."""
     first = data[position]
     if first < 0x80:
@@ -227,7 +236,7 @@ def extent(data: bytes, position: int) -> tuple[int, int]:
     length = (first & 0x7F) | (second & 0x7F) << 7
     if 0 < second < 0x80:
         return position + 2, position + 2 + length
-    if second and position + 2 < len(data) and 0 < data[position + 2] < 4:
+    if second and position + 2 < len(data) and 0 < data[position + 2] < 0x80:
         length |= data[position + 2] << 14
         return position + 3, position + 3 + length
     return 0, 0

@@ -73,7 +73,8 @@ def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -
     """Encode raft `entries` as WAL frames, append the frames to `out`, and return the updated
     running CRC. Numeric fields are written even if they are zero, as in etcd up to 3.6."""
     # The protobuf tags of an entry are \x08 (type), \x10 (term), \x18 (index) and \x22 (data).
-    # `prefix` is the entry up to the tag of its index. `head` is the record up to its data.
+    # `prefix` is the entry up to the tag of its index. `start` is the entry up to its data, and
+    # `head` is the record up to the same place.
     prefix = b""
     last_term = last_kind = -1
     for index, term, kind, data in entries:
@@ -82,13 +83,14 @@ def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -
             last_kind = kind
             prefix = b"\x08%b\x10%b\x18" % (varint(kind), varint(term))
         if data:
-            entry = b"%b%b\x22%b%b" % (prefix, varint(index), varint(len(data)), data)
+            start = b"%b%b\x22%b" % (prefix, varint(index), varint(len(data)))
         else:
-            entry = prefix + varint(index)
-        crc = extend_crc(crc, entry)
-        head = b"\x08\x02\x10%b\x1a%b" % (varint(crc), varint(len(entry)))
-        size = len(head) + len(entry)
-        out += (frame_length(size), head, entry, _PADDING[-size & 7])
+            start = prefix + varint(index)
+        crc = extend_crc(extend_crc(crc, start), data)
+        entry_bytes = len(start) + len(data)
+        head = b"\x08\x02\x10%b\x1a%b%b" % (varint(crc), varint(entry_bytes), start)
+        size = len(head) + len(data)
+        out += (frame_length(size), head, data, _PADDING[-size & 7])
     return crc
 
 

@@ -97,7 +97,8 @@ async def test_proposals_older_than_the_timeout_fail(leader: Proposer) -> None:
 async def test_forwarded_proposal_is_matched_to_its_raft_entry_by_data(follower: Proposer) -> None:
     waiter = follower.propose()
     follower.proposals.give_to_raft(may_append=True)
-    (data,) = follower.proposals.forwarded
+    (data,) = [proposal.data for proposal in follower.proposals.forwarded.values()]
+    assert follower.proposals.take(6, 3, data + b"\x00") is None
     assert follower.proposals.take(7, 3, b"of another member") is None
     found = follower.proposals.take(8, 3, data)
     assert found is not None and found.waiter is waiter

@@ -610,7 +610,12 @@ def shake_hands_with_chain(certificates: Certificates, chain: Path, chain_bytes:
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = context.wrap_bio(incoming, outgoing)
     server = server_context(certificates, client_auth=True)
-    layer = TlsLayer(Mock(write=incoming.write), server, Mock(), Mock())
+    layer = TlsLayer(
+        Mock(write=incoming.write, writelines=lambda records: incoming.write(b"".join(records))),
+        server,
+        Mock(),
+        Mock(),
+    )
     while not layer.shake_hands(outgoing.read()):
         with suppress(ssl.SSLWantReadError):
             client.do_handshake()

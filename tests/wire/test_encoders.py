@@ -8,7 +8,7 @@ from google.protobuf.descriptor_pb2 import SourceCodeInfo
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.proto import internal_pb2, kv_pb2, raft_pb2, rpc_pb2
+from kvserver.proto import internal_pb2, kv_pb2, legacy_pb2, raft_pb2, rpc_pb2
 from kvserver.wire import fields, internal_request, raftpb, responses, watch_response
 
 numbers = st.integers(0, 300) | st.integers(16_000, 17_000) | st.integers(0, 2**63 - 1)
@@ -106,12 +106,21 @@ def test_internal_raft_request_bytes_match_protobuf(
     data = internal_request.encode_internal_request(1200, encoded(role), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, auth_role_add=role))
     assert internal_request.plain_operation(data) == (0, b"", b"")
+    assert internal_request.request_id_of(data) == request_id
     data = internal_request.encode_internal_request(4, encoded(put), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, put=put))
-    is_plain = expected.ByteSize() < 128 and put.ByteSize() < 65_536
+    assert internal_request.request_id_of(data) == request_id
+    is_plain = expected.ByteSize() < 128 and put.ByteSize() < 2**21
     expected.ClearField("ID")
     parts = (4, encoded(put), encoded(expected)) if is_plain else (0, b"", b"")
     assert internal_request.plain_operation(data) == parts
+
+
+@given(st.binary(max_size=40), st.integers(1, 2**64 - 1))
+def test_request_id_is_read_from_a_legacy_request_and_any_data_is_accepted(data, request_id):
+    assert internal_request.request_id_of(data) >= 0
+    legacy = legacy_pb2.Request(ID=request_id, Method="PUT")
+    assert internal_request.request_id_of(encoded(legacy)) == request_id
 
 
 @given(numbers, numbers, numbers)

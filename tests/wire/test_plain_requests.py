@@ -25,10 +25,10 @@ def test_put_without_options_takes_the_fast_path(key: bytes, value: bytes, lease
 
 def test_fast_path_decodes_a_put_of_any_size() -> None:
     for key_size in SIZES:
-        for value_size in (0, *SIZES, 65_536):
+        for value_size in (0, *SIZES, 1_500_000, 2**21):
             request = rpc_pb2.PutRequest(key=b"k" * key_size, value=b"v" * value_size)
             put = plain_put(request.SerializeToString())
-            assert (put is None) == (value_size == 65_536), "left to protobuf"
+            assert (put is None) == (value_size == 2**21), "left to protobuf"
             assert put is None or put.message() == request
 
 
@@ -114,11 +114,11 @@ def test_compare_and_swap_transaction_takes_the_fast_path(
 
 def test_fast_path_decodes_a_compare_and_swap_transaction_of_any_size() -> None:
     for key_size in SIZES:
-        for value_size in (0, *SIZES, 65_536):
+        for value_size in (0, *SIZES, 1_500_000, 2**21):
             request = txn(5, key=b"k" * key_size, value=b"v" * value_size, get=b"k" * key_size)
             plain = plain_txn(request.SerializeToString())
             assert plain is None or plain.message() == request
-            assert plain is not None or key_size + value_size > 65_400, "left to protobuf"
+            assert plain is not None or value_size == 2**21, "left to protobuf"
 
 
 def variants() -> Iterator[rpc_pb2.TxnRequest]:

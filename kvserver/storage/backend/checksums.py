@@ -59,9 +59,9 @@ class Checksum:
 
     def seal(self, key: bytes, value: bytes, number: int = 0) -> bytes:
         """Return `value` followed by its trailer, which holds the record number and the CRC."""
-        body = value + number.to_bytes(NUMBER_BYTES, "little")
-        crc: int = extend_crc(extend_crc(self._seed, key), body)
-        return body + (crc ^ self._mask).to_bytes(CRC_BYTES, "little")
+        digits = number.to_bytes(NUMBER_BYTES, "little")
+        crc: int = extend_crc(extend_crc(extend_crc(self._seed, key), value), digits)
+        return value + (digits + (crc ^ self._mask).to_bytes(CRC_BYTES, "little"))
 
     def is_intact(self, key: bytes, stored: bytes) -> bool:
         crc: int = extend_crc(extend_crc(self._seed, key), stored)

@@ -127,6 +127,11 @@ class MessageReader:
             buffer += data
             if len(buffer) < self.bytes_needed:
                 return []
+            if len(buffer) == self.bytes_needed > PREFIX_BYTES and not self.is_compressed:
+                del buffer[:PREFIX_BYTES]  # this copies nothing
+                self.bytes_needed = PREFIX_BYTES
+                self._buffer = bytearray()
+                return [bytes(buffer)]
             data = bytes(buffer)
             buffer.clear()
         messages: list[bytes | Compressed] = []
