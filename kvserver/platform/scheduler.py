@@ -178,6 +178,8 @@ class Job:
         self._queue = queue
         self._step = step
         self._is_scheduled = False
+        self.pause_seconds = 0.0
+        """How long to wait after the next step, if work is left. Each step resets it."""
 
     def wake(self, delay_seconds: float = 0.0) -> None:
         """Schedule the job to run after `delay_seconds`, unless it is already scheduled."""
@@ -192,5 +194,6 @@ class Job:
 
     def _run(self) -> None:
         self._is_scheduled = False
+        pause_seconds, self.pause_seconds = self.pause_seconds, 0.0
         if not self._queue.scheduler.is_stopped and self._step():
-            self.wake()
+            self.wake(pause_seconds)

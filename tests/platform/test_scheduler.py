@@ -70,6 +70,15 @@ def test_scheduler_runs_one_step_of_a_job_per_event_loop_iteration_until_it_is_d
     assert work.iterations(2) == ["a", ""]
 
 
+def test_job_pauses_once_and_only_after_a_step(work: Work) -> None:
+    job = work.job(work.scheduler.maintenance, "a")
+    job.pause_seconds = 1.0
+    job.wake()
+    assert work.iterations(3) == ["a", "", ""]
+    work.loop.now = 1.0
+    assert work.iterations(4)[-2:] == ["a", "a"]
+
+
 def test_delayed_job_runs_only_after_its_delay(work: Work) -> None:
     work.job(work.scheduler.maintenance, "a", steps=1).wake(1.0)
     work.loop.now = 0.9

@@ -6,6 +6,7 @@ records, so they run in short steps that don't block the event loop."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from google_crc32c import extend as extend_crc
 
@@ -111,11 +112,9 @@ class BackendHash:
             self._snapshot.close()
             return True
         table, pairs = next_batch
-        parts: list[bytes] = []
-        for key, value in pairs:
-            if table != META or key not in _RAFT_POSITION_KEYS:
-                parts += (key, value)
-        self._hash = extend_crc(self._hash, b"".join(parts))
+        if table == META:
+            pairs = [(key, value) for key, value in pairs if key not in _RAFT_POSITION_KEYS]
+        self._hash = extend_crc(self._hash, b"".join(chain.from_iterable(pairs)))
         return False
 
     def upcoming(self) -> None:
