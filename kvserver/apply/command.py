@@ -25,7 +25,7 @@ from kvserver.wire.internal_request import (
     encode_internal_request,
     plain_operation,
 )
-from kvserver.wire.plain_requests import PlainPut, PlainTxn, plain_put, plain_txn
+from kvserver.wire.plain_requests import PlainPut, PlainTxn, put_in, txn_in
 
 
 class Kind(IntEnum):
@@ -89,12 +89,12 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     Raises `FatalError` if the entry is damaged or its operation is unknown. Skipping the entry
     would let this member's state differ from the others' (spec/raft-wire.md W2)."""
     try:
-        number, body, user = plain_operation(data)  # hot path on followers and during a restart
+        number, start, end, user = plain_operation(data)  # hot path on followers and at a restart
         if number == _PUT:
-            put = plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0]
+            put = put_in(data, start, end) or decode_trusted(rpc_pb2.PutRequest, data[start:end])[0]
             return Kind.PUT, put, _identity(user) if user else NOBODY
         if number == _TXN:
-            txn = plain_txn(body) or decode_trusted(rpc_pb2.TxnRequest, body)[0]
+            txn = txn_in(data, start, end) or decode_trusted(rpc_pb2.TxnRequest, data[start:end])[0]
             return Kind.TXN, txn, _identity(user) if user else NOBODY
         envelope, invalid_strings = decode_internal_request(data)
     except DecodeError:

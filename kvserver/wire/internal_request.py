@@ -63,15 +63,15 @@ def encode_internal_request(field: int, operation: bytes, header: bytes) -> byte
     return b"%b%b%b%b" % (header, tag, length, operation)
 
 
-def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
+def plain_operation(data: bytes) -> tuple[int, int, int, bytes]:
     """Split an encoded `InternalRaftRequest` without the protobuf library. Return the operation's
-    field number, the encoded operation, and the header's bytes after the request ID.
+    field number, its start and end offsets, and the header's bytes after the request ID.
 
     Only the common form is supported: one short operation, followed by a short header that starts
     with the ID. For any other data, the returned field number is 0."""
     size = len(data)
     if size < 3 or data[0] & 0x87 != BYTES:  # not the one-byte tag of a length-delimited field
-        return 0, b"", b""
+        return 0, 0, 0, b""
     start, end = extent(data, 1)
     id_start = end + 4  # after the header's tag (two bytes), its length, and the tag of the ID
     if (
@@ -81,11 +81,11 @@ def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
         or data[end + 2] != size - end - 3  # the header must fill the rest of the data
         or data[end + 3] != _ID_TAG
     ):
-        return 0, b"", b""
+        return 0, 0, 0, b""
     for position in range(id_start, min(id_start + VARINT_BYTES_MAX, size)):
         if data[position] < 0x80:  # the last byte of the ID
-            return data[0] >> 3, data[start:end], data[position + 1 :]
-    return 0, b"", b""
+            return data[0] >> 3, start, end, data[position + 1 :]
+    return 0, 0, 0, b""
 
 
 def request_id_of(data: bytes) -> int:

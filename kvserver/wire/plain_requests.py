@@ -94,10 +94,10 @@ class PlainTxn:
 
 def plain_put(body: bytes) -> PlainPut | None:
     """Decode a `PutRequest` with at most a key, a value and a lease. Return None for others."""
-    return _put_in(body, 0, len(body))
+    return put_in(body, 0, len(body))
 
 
-def _put_in(body: bytes, first: int, last: int) -> PlainPut | None:
+def put_in(body: bytes, first: int, last: int) -> PlainPut | None:
     """Like `plain_put(body[first:last])`, without that copy of the value. `encoded` is empty for a
     put that is only a part of `body`."""
     if last - first < 3 or last > len(body) or body[first] != KEY_TAG:
@@ -148,17 +148,22 @@ def plain_keep_alive(body: bytes) -> int:
 def plain_txn(body: bytes) -> PlainTxn | None:
     """Decode a `TxnRequest` that compares one mod revision and then changes one key. Return None
     for any other transaction."""
+    return txn_in(body, 0, len(body))
+
+
+def txn_in(body: bytes, first: int, last: int) -> PlainTxn | None:
+    """Like `put_in`, for a transaction."""
     try:
-        return _plain_txn(body)
+        return _txn_in(body, first, last)
     except IndexError:  # the request is truncated
         return None
 
 
-def _plain_txn(body: bytes) -> PlainTxn | None:
+def _txn_in(body: bytes, first: int, last: int) -> PlainTxn | None:
     # The compare: "the mod revision of a key equals a number".
-    if body[0] != COMPARE_TAG:
+    if body[first] != COMPARE_TAG:
         return None
-    start, compare_end = extent(body, 1)
+    start, compare_end = extent(body, first + 1)
     key_start, key_end = extent(body, start + 3)
     if (
         body[start : start + 3] != MOD_EQUALS
@@ -178,7 +183,7 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
     put = None
     deleted = b""
     if body[start] == PUT_OP_TAG:
-        put = _put_in(body, change_start, change_end)
+        put = put_in(body, change_start, change_end)
     elif body[start] == DELETE_OP_TAG:
         deleted = _only_key(body[change_start:change_end])
     if put is None and not deleted:
@@ -186,19 +191,20 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
 
     # The failure branch: nothing, or one get.
     otherwise_get = b""
-    if success_end != len(body):
+    if success_end != last:
         start, failure_end = extent(body, success_end + 1)
         get_start, get_end = extent(body, start + 1)
         if (
             body[success_end] != FAILURE_TAG
             or body[start] != RANGE_OP_TAG
-            or not get_end == failure_end == len(body)
+            or not get_end == failure_end == last
         ):
             return None
-        otherwise_get = _only_key(body[get_start:])
+        otherwise_get = _only_key(body[get_start:last])
         if not otherwise_get:
             return None
-    return PlainTxn(body, body[key_start:key_end], mod_revision, put, deleted, otherwise_get)
+    encoded = b"" if first else body
+    return PlainTxn(encoded, body[key_start:key_end], mod_revision, put, deleted, otherwise_get)
 
 
 def _only_key(body: bytes) -> bytes:

@@ -105,7 +105,7 @@ def test_internal_raft_request_bytes_match_protobuf(
     put, role = rpc_pb2.PutRequest(key=b"k", value=value), rpc_pb2.AuthRoleAddRequest(name="r")
     data = internal_request.encode_internal_request(1200, encoded(role), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, auth_role_add=role))
-    assert internal_request.plain_operation(data) == (0, b"", b"")
+    assert internal_request.plain_operation(data) == (0, 0, 0, b"")
     assert internal_request.request_id_of(data) == request_id
     data = internal_request.encode_internal_request(4, encoded(put), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, put=put))
@@ -113,7 +113,8 @@ def test_internal_raft_request_bytes_match_protobuf(
     is_plain = expected.ByteSize() < 128 and put.ByteSize() < 2**21
     expected.ClearField("ID")
     parts = (4, encoded(put), encoded(expected)) if is_plain else (0, b"", b"")
-    assert internal_request.plain_operation(data) == parts
+    number, start, end, user = internal_request.plain_operation(data)
+    assert (number, data[start:end], user) == parts
 
 
 @given(st.binary(max_size=40), st.integers(1, 2**64 - 1))

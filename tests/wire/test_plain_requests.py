@@ -7,7 +7,15 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvserver.proto import rpc_pb2
-from kvserver.wire.plain_requests import PlainPut, plain_get, plain_keep_alive, plain_put, plain_txn
+from kvserver.wire.plain_requests import (
+    PlainPut,
+    plain_get,
+    plain_keep_alive,
+    plain_put,
+    plain_txn,
+    put_in,
+    txn_in,
+)
 
 KEYS = st.binary(min_size=1, max_size=300)
 LEASES = st.one_of(st.just(0), st.integers(1, 2**63 - 1))
@@ -73,6 +81,8 @@ def test_get_with_an_unsupported_option_skips_the_fast_path() -> None:
 def test_fast_path_never_misreads_arbitrary_bytes_as_a_request(body: bytes) -> None:
     put = plain_put(body)
     assert put is None or put.encoded == body == put.message().SerializeToString()
+    inside = put_in(b"\x0a\x01" + body + b"\x12\x01v", 2, 2 + len(body))
+    assert (inside and inside.message()) == (put and put.message())
     key, serializable = plain_get(body)
     if key:
         request = rpc_pb2.RangeRequest.FromString(body)
@@ -178,6 +188,8 @@ def test_fast_path_never_misreads_a_damaged_transaction(data: st.DataObject) -> 
     changed = body[:at] + data.draw(st.binary(max_size=2)) + body[end:]
     plain = plain_txn(changed)
     assert plain is None or plain.encoded == changed == plain.message().SerializeToString()
+    inside = txn_in(b"\x0a\x01" + changed + body[end:], 2, 2 + len(changed))
+    assert (inside and inside.message()) == (plain and plain.message())
 
 
 def test_fast_path_gives_up_on_an_overlong_varint_without_reading_all_of_it() -> None:
