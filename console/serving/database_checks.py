@@ -36,8 +36,8 @@ def check_database() -> None:
 
 
 def cannot_open(error: DatabaseError) -> CommandError:
-    reason = str(error).partition("\n")[0]
-    return CommandError(f"Can't open the console's database: {reason}. Check KEYDECK_DATABASE_URL.")
+    reason = str(error).strip()  # with several hosts, it has a line for each
+    return CommandError(f"Can't open the console's database: {reason}\nCheck KEYDECK_DATABASE_URL.")
 
 
 def _require_utf8() -> None:

@@ -216,6 +216,14 @@ def test_url_with_several_hosts_selects_the_writable_server(postgres, tmp_path: 
     assert postgres.query("SELECT username FROM console_account", url=url) == [("admin",)]
 
 
+def test_error_names_the_cause_for_each_of_several_hosts(postgres, tmp_path: Path) -> None:
+    [unused_port] = free_ports(1)
+    server, _, _ = postgres.create_database().rpartition("/")
+    output = Setup(f"{server},127.0.0.1:{unused_port}/absent", tmp_path).finish(1)
+    assert 'database "absent" does not exist' in output
+    assert "Connection refused" in output
+
+
 def test_url_with_a_socket_directory_is_used(postgres: Postgres, tmp_path: Path) -> None:
     url = postgres.create_database()
     Setup(url.replace("127.0.0.1", quote(str(postgres.directory), safe="")), tmp_path).finish()
