@@ -44,7 +44,7 @@ def needs_raise(log: StoredLog, backend: Backend) -> bool:
 
 def restored_digest(recovered: Recovered) -> int:
     """Return a nonzero 64-bit digest of the restored data, or 0 if the directory wasn't restored or
-    has since taken part in an election.
+    has since taken part in an election. Reads the whole database.
 
     Call this before the member first runs, because it then resumes an unfinished compaction. The
     digest leaves out the members and the cluster's settings, which the tools write differently."""
@@ -53,7 +53,6 @@ def restored_digest(recovered: Recovered) -> int:
         return 0
     backend = recovered.backend
     digest = hashlib.sha256(backend.get_from(META, SCHEDULED_COMPACT_REVISION) or b"")
-    digest.update(backend.records_digest())
-    for rows in map(backend.items, COPIED_TABLES):
+    for rows in chain(backend.scan_all(), map(backend.items, COPIED_TABLES)):
         digest.update(b"".join(chain.from_iterable(rows)))
     return int.from_bytes(digest.digest()[:8]) or 1

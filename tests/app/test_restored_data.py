@@ -51,6 +51,12 @@ def restored(snapshot: Path, directory: Path, *flags: str) -> Path:
     return directory
 
 
+async def saved(member, path: Path) -> Path:
+    chunks = [chunk.blob async for chunk in member.maintenance.Snapshot(rpc.SnapshotRequest())]
+    path.write_bytes(b"".join(chunks))
+    return path
+
+
 @pytest.fixture
 async def snapshots(tmp_path: Path) -> list[Path]:
     """Snapshots of one member after each of several changes."""
@@ -63,11 +69,7 @@ async def snapshots(tmp_path: Path) -> list[Path]:
             (member.lease.LeaseGrant, rpc.LeaseGrantRequest(TTL=600)),
         ):
             await call(request)
-            chunks = [
-                chunk.blob async for chunk in member.maintenance.Snapshot(rpc.SnapshotRequest())
-            ]
-            paths.append(tmp_path / f"{len(paths)}.db")
-            paths[-1].write_bytes(b"".join(chunks))
+            paths.append(await saved(member, tmp_path / f"{len(paths)}.db"))
     return paths
 
 
@@ -76,6 +78,17 @@ async def test_digest_depends_only_on_the_restored_data(snapshots, tmp_path: Pat
     assert len({0, *digests}) == 1 + len(snapshots)
     assert digest_of(restored(snapshots[0], tmp_path / "again", KEEP)) == digests[0]
     assert digest_of(restored(snapshots[0], tmp_path / "bumped", *BUMP)) not in (0, *digests)
+
+
+async def test_digest_differs_for_records_whose_checksums_have_the_same_sum(tmp_path: Path) -> None:
+    digests = set()
+    for values in ("10", "01"):
+        async with running(tmp_path / f"source-{values}") as member:
+            for key, value in zip((b"/db/215/a", b"/db/30/b"), values, strict=True):
+                await member.kv.Put(rpc.PutRequest(key=key, value=value.encode()))
+            snapshot = await saved(member, tmp_path / f"{values}.db")
+        digests.add(digest_of(restored(snapshot, tmp_path / values, KEEP)))
+    assert len(digests) == 2
 
 
 async def test_founded_or_elected_member_has_no_digest(snapshots, tmp_path: Path) -> None:

@@ -224,10 +224,6 @@ class FileBackend(Backend, Protocol):
         that this process has written or checked. Raises `FatalError` if the file can't be opened or
         renamed."""
 
-    def records_digest(self) -> bytes:
-        """Return a checksum of the flushed records, without reading them. Two databases have the
-        same checksum if the same records were appended to both, and none was removed."""
-
     def raise_if_damaged(self) -> None:
         """Raise `DamagedDatabase` if an earlier read has found damage."""
 

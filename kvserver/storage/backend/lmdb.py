@@ -214,10 +214,6 @@ class LmdbBackend:
         with self._environment.reading():
             yield from record_slices(self._stored_rows(KEY), layers, BULK_RECORDS)
 
-    def records_digest(self) -> bytes:
-        tally = self._environment.totals.tables[KEY]
-        return b"%d %d" % (tally.rows, tally.digest)
-
     def _stored_rows(self, table: str) -> Iterator[Pair]:
         return stored_rows(self._environment, self._reader, table, self._environment.totals)
 

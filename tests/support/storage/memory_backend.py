@@ -193,9 +193,6 @@ class MemoryBackend:
             size += len(records[key])
         return pairs
 
-    def records_digest(self) -> bytes:
-        return repr([pair for pairs in self.scan_all() for pair in pairs]).encode()
-
     def scan_all(self) -> Iterator[list[Pair]]:
         records = self._now[KEY]
         keys = self._keys()
