@@ -182,6 +182,11 @@ class WatchHub:
     def has_work(self) -> bool:
         return bool(self._unsynced.ready or self._deletions.encoding or self._deletions.ready)
 
+    def has_read_from(self, revision: int) -> bool:
+        """Whether the watcher that has waited longest for past events is at `revision` or later."""
+        first = next(iter(self._unsynced.ready), None)
+        return first is not None and 0 < revision <= first.next_revision
+
     @property
     def deletion_count(self) -> int:
         """Return the number of large deletions whose watch events are still being encoded."""

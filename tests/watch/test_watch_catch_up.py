@@ -50,6 +50,15 @@ def test_catch_up_step_does_a_bounded_amount_of_work(harness: HubHarness) -> Non
     assert revisions(harness.take()) == list(range(2, 5002))
 
 
+def test_only_a_start_in_the_part_that_was_read_needs_another_pass(harness: HubHarness) -> None:
+    for _ in range(5000):
+        harness.put(b"a")
+    assert not harness.hub.has_read_from(1)
+    harness.create(b"a", start_revision=100)
+    assert harness.hub.has_read_from(1) and harness.hub.has_read_from(100)
+    assert not any(map(harness.hub.has_read_from, (0, 4990, 5002)))
+
+
 def test_response_that_ends_early_claims_no_later_revision() -> None:
     """etcd's gRPC proxy would add the watch to a live one, and drop the events in between."""
     harness = HubHarness(limits=WorkLimits(batch_events_max=1))
