@@ -51,10 +51,9 @@ def restored(snapshot: Path, directory: Path, *flags: str) -> Path:
     return directory
 
 
-async def saved(member, path: Path) -> Path:
+async def snapshot_of(member) -> bytes:
     chunks = [chunk.blob async for chunk in member.maintenance.Snapshot(rpc.SnapshotRequest())]
-    path.write_bytes(b"".join(chunks))
-    return path
+    return b"".join(chunks)
 
 
 @pytest.fixture
@@ -69,7 +68,8 @@ async def snapshots(tmp_path: Path) -> list[Path]:
             (member.lease.LeaseGrant, rpc.LeaseGrantRequest(TTL=600)),
         ):
             await call(request)
-            paths.append(await saved(member, tmp_path / f"{len(paths)}.db"))
+            paths.append(tmp_path / f"{len(paths)}.db")
+            paths[-1].write_bytes(await snapshot_of(member))
     return paths
 
 
@@ -86,7 +86,8 @@ async def test_digest_differs_for_records_whose_checksums_have_the_same_sum(tmp_
         async with running(tmp_path / f"source-{values}") as member:
             for key, value in zip((b"/db/215/a", b"/db/30/b"), values, strict=True):
                 await member.kv.Put(rpc.PutRequest(key=key, value=value.encode()))
-            snapshot = await saved(member, tmp_path / f"{values}.db")
+            snapshot = tmp_path / f"{values}.db"
+            snapshot.write_bytes(await snapshot_of(member))
         digests.add(digest_of(restored(snapshot, tmp_path / values, KEEP)))
     assert len(digests) == 2
 
