@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from bench.clusters import RUN_SECONDS_MAX, Cluster, WrongResult, running_cluste
 from bench.ratios import Rounds, in_turn, table
 from kvserver.admin.batches import Change, batched
 from kvserver.client import Client, Put
+from kvserver.proto.kv_pb2 import KeyValue
 from tests.support.members.servers import ETCD, KEYDECK, PROGRAMS, wait_until
 from tests.support.programs.etcd_binaries import etcd_release
 from tests.support.storage.snapshots import etcdutl
@@ -30,6 +31,7 @@ PREFIX = "/data/"
 COPIES = "/copies/"
 FORMATS = ("-w simple", "--hex", "-w json", "-w fields", "-w protobuf")
 TABLE_FORMATS = ("-w simple", "-w json", "-w fields", "-w table")
+ITERATE = "the Python client's iterate, next to one Range"
 QUIET_SECONDS = 1.0
 """A watch has printed all events when its output hasn't grown for this long."""
 
@@ -154,6 +156,14 @@ def cpu_seconds(cluster: Cluster, kind: str, command: Command, output_format: st
     return usage.ru_utime + usage.ru_stime
 
 
+def reading_seconds(read: Callable[[], Iterable[KeyValue]]) -> float:
+    """Return this process's CPU time for reading the values."""
+    start = time.process_time()
+    if not sum(len(kv.value) for kv in read()):
+        raise WrongResult("The Python client has read no values.")
+    return time.process_time() - start
+
+
 def measure(values: list[bytes], rounds: int) -> dict[str, Rounds]:
     """Return the CPU seconds of each command in each format, without the start of Keydeck's
     programs."""
@@ -176,6 +186,9 @@ def measure(values: list[bytes], rounds: int) -> dict[str, Rounds]:
                         seconds = cpu_seconds(cluster, kind, command, output_format)
                         start = starts[command.is_offline] if kind == KEYDECK else 0
                         rows[f"{command.name} {output_format}"].add(kind, max(seconds - start, 0))
+        for _ in range(5):
+            rows[ITERATE].add(ETCD, reading_seconds(lambda: client.range(PREFIX, prefix=True).kvs))
+            rows[ITERATE].add(KEYDECK, reading_seconds(lambda: client.iterate(PREFIX)))
     return rows
 
 
