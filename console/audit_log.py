@@ -122,7 +122,7 @@ def note(
     detail: str = "",
     cluster: Cluster | None = None,
     account_name: str | None = None,
-) -> None:
+) -> AuditRow:
     """Write an audit log row for an action in the console itself, such as a sign-in."""
     row = _row(request, action, target, cluster)
     row.outcome = outcome
@@ -130,6 +130,7 @@ def note(
     if account_name is not None:
         row.account_name = account_name
     row.save()
+    return row
 
 
 def note_roles(
@@ -157,10 +158,10 @@ def note_roles(
             )
 
 
-def note_read(request: HttpRequest, action: str, target: str, detail: str = "") -> None:
+def note_read(request: HttpRequest, action: str, target: str, detail: str = "") -> AuditRow:
     """Record a read of `request.cluster` in which secret values aren't masked, such as a
     download."""
-    note(request, action, target, detail=detail, cluster=getattr(request, "cluster", None))
+    return note(request, action, target, detail=detail, cluster=getattr(request, "cluster", None))
 
 
 def note_refusal(request: HttpRequest, reason: str, cluster: Cluster | None) -> None:

@@ -125,6 +125,9 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
     member = row.member
     form = forms.UpdateForm.previewed(request, initial={"peer_urls": "\n".join(member.peer_urls)})
     urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
+    if request.method == "POST" and set(urls) == set(member.peer_urls):
+        notice = f"{member.label} already has these peer addresses."
+        raise AlreadyDone(notice, forms.return_url(request))
     page = ChangePage(
         request,
         plan_update(health, row, forms.members_of(health), urls),

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 
-from asgiref.sync import sync_to_async
+from channels.db import database_sync_to_async
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpResponse, StreamingHttpResponse
 
@@ -19,6 +19,7 @@ from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
 from console.domain.records import Part
 from console.domain.roles import Role
+from console.models import AuditRow
 from console.pages.transfer.forms import ExportForm
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
@@ -57,8 +58,9 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
     parts = reader.parts(keys)
-    note_read(request, "export keys", ", ".join(map(describe_range, parts)), f"revision {revision}")
-    pages = _pages(reader, [keys], revision, file_format)
+    ranges = ", ".join(map(describe_range, parts))
+    row = note_read(request, "export keys", ranges, f"revision {revision}")
+    pages = _pages(reader, [keys], revision, file_format, row)
     name = file_name(prefix) if prefix else "all"
     if parts != [keys]:
         name += "-partial"
@@ -77,20 +79,20 @@ def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
         revision = given["rev"] or reader.newest_revision(one_key(given["key"][0]))
         keys = [key for key in given["key"] if reader.count(one_key(key), revision)]
     names = ", ".join(map(show, keys)) or "no keys"
-    note_read(request, "export keys", names, f"revision {revision}")
+    row = note_read(request, "export keys", names, f"revision {revision}")
     notice = encode_partial("it has only the keys that were selected", "ndjson")
-    pages = chain([notice], _pages(reader, list(map(one_key, keys)), revision, "ndjson"))
+    pages = chain([notice], _pages(reader, list(map(one_key, keys)), revision, "ndjson", row))
     response = _streamed(request, pages, "ndjson")
     return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
 
 def _pages(
-    reader: Reader, ranges: list[KeyRange], revision: int, file_format: str
+    reader: Reader, ranges: list[KeyRange], revision: int, file_format: str, row: AuditRow
 ) -> Iterator[bytes]:
     """Yield the export file, one page of keys at a time.
 
-    If a read fails, yield the error as the file's last line, and then raise it. Raising aborts the
-    connection, so that the browser reports a failed download."""
+    If a read fails, record that in `row`, yield the error as the file's last line, and then raise
+    it. Raising aborts the connection, so that the browser reports a failed download."""
     remaining_range: KeyRange | None
     limit = PAGE_KEYS
     is_first = True
@@ -108,6 +110,9 @@ def _pages(
                 del part
                 yield page
     except ClusterError as error:
+        row.outcome = AuditRow.Outcome.FAILED
+        row.detail += f"; only a part was sent: {error.message}"
+        row.save()
         yield encode_error(error.message, file_format)
         raise
     if end := encode_end(file_format):
@@ -141,7 +146,7 @@ def _streamed(
 
 
 async def _iterate_in_thread(pages: Iterator[bytes]) -> AsyncIterator[bytes]:
-    next_page = sync_to_async(
+    next_page = database_sync_to_async(
         lambda: next(pages, None), thread_sensitive=False, executor=_page_readers
     )
     while (page := await next_page()) is not None:

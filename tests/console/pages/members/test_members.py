@@ -357,6 +357,11 @@ def test_member_is_added_started_promoted_and_removed(
         notice = list(back.context["messages"])[-1]
         assert (notice.level_tag, str(notice)) == ("info", "m9 is already a voter.")
         assert as_operator.post(page("promote_member"), {"member": member_id}).status_code == 302
+        same = as_operator.post(
+            page("update_member"), {"member": member_id, "peer_urls": peer}, follow=True
+        )
+        notice = list(same.context["messages"])[-1]
+        assert (notice.level_tag, str(notice)) == ("info", "m9 already has these peer addresses.")
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
             page("update_member"), {"member": member_id, "peer_urls": f"{peer}\n{moved}"}

@@ -105,6 +105,8 @@ def test_failed_export_is_marked_as_incomplete_and_aborted(
         next(pages)
     with pytest.raises(KeyFileError, match="not complete: etcdserver: mvcc"):
         list(read_entries(io.BytesIO(data), "ndjson"))
+    row = AuditRow.objects.get(action="export keys")
+    assert row.outcome == "failed" and "only a part was sent" in row.detail
 
 
 def test_import_keeps_the_lease_of_a_key_and_attaches_none_that_has_ended(
