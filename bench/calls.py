@@ -10,10 +10,7 @@ from pathlib import Path
 from bench.clusters import RUN_SECONDS_MAX, Cluster, WrongResult, running_cluster
 from bench.ratios import Rounds, in_turn, table
 from tests.support.members.servers import ETCD, KEYDECK
-from tests.support.programs.etcd_binaries import client_program
-from tests.support.tiers import Tier
-
-SOURCE = Path(__file__).with_name("calls_load.go")
+from tests.support.programs.etcd_binaries import calls_load
 
 
 def compare(rounds: int, scale: float) -> str:
@@ -40,7 +37,7 @@ def milliseconds(row: Rounds) -> list[str]:
 def measure(cluster: Cluster, *flags: str) -> dict[str, float]:
     """Return the mean seconds of each kind of call. Raises `WrongResult` if a call fails."""
     ended = subprocess.run(
-        [client_program(SOURCE, Tier.SYSTEM), *cluster.client_flags(), *flags],
+        [calls_load(), *cluster.client_flags(), *flags],
         capture_output=True,
         text=True,
         timeout=RUN_SECONDS_MAX,

@@ -19,7 +19,7 @@ def test_benchmark_prints_a_row_for_every_load(capsys: pytest.CaptureFixture[str
 @pytest.mark.system("bench")
 def test_operations_benchmark_restores_saves_restarts_and_joins(capsys):
     main(["--only=operations", "--rounds=1", "--scale=0.01"])
-    assert capsys.readouterr().out.count(" s | ") == 8
+    assert capsys.readouterr().out.count(" s | ") == 10
 
 
 @pytest.mark.system("bench")

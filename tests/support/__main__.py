@@ -13,6 +13,7 @@ from tests.support.programs.etcd_binaries import (
     SOURCE_TOOLS,
     VERSIONS,
     apiserver_load,
+    calls_load,
     etcd_release,
     go_load,
     robustness_suite,
@@ -45,6 +46,7 @@ def install_programs(tier: Tier) -> None:
         for name in SOURCE_TOOLS:
             source_tool(name)
         apiserver_load()
+        calls_load()
         go_example()
         robustness_suite()
         tools.go_program()

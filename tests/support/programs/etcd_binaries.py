@@ -105,6 +105,10 @@ def apiserver_load() -> Path:
     return client_program(REPOSITORY / "bench" / "apiserver_load.go", Tier.SYSTEM)
 
 
+def calls_load() -> Path:
+    return client_program(REPOSITORY / "bench" / "calls_load.go", Tier.SYSTEM)
+
+
 def client_program(source: Path, tier: Tier) -> Path:
     """Build a program that uses etcd's Go client if necessary, and return its path."""
     version = VERSIONS[REFERENCE]
