@@ -133,14 +133,14 @@ def test_every_page_is_accessible_in_both_themes_and_readable_at_all_widths(
         response = tab.page.request.get(tab.base + path)
         assert response.status == REFUSED[name] if name in REFUSED else response.ok, path
         if "<!doctype html" in response.text()[:100]:  # no fragment, no download
-            check_page(tab, path, is_refused=name in REFUSED)
+            check_page(tab, path, refusal=REFUSED.get(name))
 
 
-def check_page(tab: Visit, path: str, *, is_refused: bool) -> None:
+def check_page(tab: Visit, path: str, *, refusal: int | None) -> None:
     tab.open(path)
     # Expand collapsed sections to check them too. Header menus stay closed, because they overlap.
     tab.page.evaluate("document.querySelectorAll('main details').forEach(d => { d.open = true })")
     tab.assert_accessible_in_all_layouts()
     tab.assert_readable_at_all_widths()
-    assert [text for text in tab.errors if not (is_refused and "400" in text)] == [], path
+    assert [text for text in tab.errors if f"status of {refusal}" not in text] == [], path
     assert tab.page.title() != "owned"

@@ -217,7 +217,7 @@ def test_keys_are_exported_and_imported_by_keyboard(keys: Keyboard, served_store
     expect_job(page)
     assert served_store.get(b"/hand-out/a").value == b"2"
     keys.link("Back to keys")
-    expect(page.locator("h1")).to_have_text("Keys")
+    expect(page.locator("h1")).to_have_text("/hand-out/")
 
 
 def test_keys_and_values_are_searched_by_keyboard(keys: Keyboard, served_store: Store) -> None:

@@ -119,8 +119,5 @@ OBJECTS: dict[str, list[str]] = {
     "guide": ["/guides/tutorial", "/guides/differences"],
     "palette": ["/go", "/go?q=/hostile/"],
 }
-REFUSED = {
-    "disarm": 400,  # the alarm is not raised
-    **dict.fromkeys(("backup_history", "backup_revision", "backup_restore"), 404),  # no backup
-}
+REFUSED = dict.fromkeys(("backup_history", "backup_revision", "backup_restore"), 404)  # no backup
 """Routes whose sample address is answered with an error page, and its status."""
