@@ -144,8 +144,11 @@ def local_times() -> Iterator[None]:
         yield
 
 
-def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Moment:
+def find(
+    cluster: Cluster, time: datetime | None, revision: int, *, is_whole_second: bool = False
+) -> backup.Moment:
     """Find the backup's state at `time`, or at `revision` (0: the newest) if `time` is None.
+    `is_whole_second` says that `time` stands for the second that it ends.
     Raises `NotRestorable` if the backup doesn't cover that time or revision."""
     all_periods = required_periods(cluster)
     catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
@@ -155,7 +158,7 @@ def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Momen
     ends = [period.end for period in all_periods]
     ends += [since for period in all_periods for since, _ in period.gaps]
     seconds = time.timestamp()
-    in_that_second = [end for end in ends if int(seconds) <= end < seconds]
+    in_that_second = [end for end in ends if is_whole_second and int(seconds) <= end < seconds]
     return catalog.find(time=max(in_that_second, default=seconds))
 
 

@@ -291,8 +291,9 @@ def _backup_moment(cluster: Cluster, text: str) -> Moment:
         return continuous_backup.find(cluster, time=None, revision=number_of(text))
     if time == current_time:  # "now" means the newest state in the backup
         return continuous_backup.find(cluster, time=None, revision=0)
-    moment = continuous_backup.find(cluster, time=time, revision=0)
-    if time.microsecond == END_OF_SECOND and not moment.notes:
+    is_whole_second = time.microsecond == END_OF_SECOND
+    moment = continuous_backup.find(cluster, time, revision=0, is_whole_second=is_whole_second)
+    if is_whole_second and not moment.notes:
         return replace(moment, notes=(AFTER_THAT_SECOND,))
     return moment
 

@@ -216,7 +216,7 @@ def test_connection_to_another_cluster_keeps_the_earlier_period(
             assert f"download {span.period.target.url} moment.db --timeline 1" in recovery.text
         assert "other data" in text_of(recovery, "[data-state=earlier-cluster]")
         assert text_of(recovery, "[data-fact=higher-revision]") == str(old.period.last_revision)
-        refused = restore(as_admin, prefix, gap.start + (gap.end - gap.start) / 2)
+        refused = restore(as_admin, prefix, gap.start + timedelta(microseconds=100))
         assert "has a gap from" in problem(refused)
         apply(as_admin, restore(as_admin, prefix, before))
         assert values(prefix) == {b"key": b"1"}
