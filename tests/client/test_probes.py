@@ -33,8 +33,8 @@ def wait_for_probes(url: str) -> None:
 @pytest.mark.parametrize("kind", kinds())
 def test_probes_of_a_user_with_few_permissions_succeed(kind: str, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("kvserver.client.watch_stream.IDLE_SECONDS", 0.1)
-    monkeypatch.setattr("kvserver.client.monitor.PROBE_LATE_SECONDS", 3600)
-    monkeypatch.setattr("kvserver.client.monitor.PROBE_SECONDS", 3600)
+    for name in ("LATE_SECONDS", "PROBE_LATE_SECONDS", "PROBE_SECONDS"):
+        monkeypatch.setattr(f"kvserver.client.monitor.{name}", 3600)
     options = {"password": "secret", "timeout_seconds": SECONDS_MAX}
     with running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [server]:
         url = server.client_url

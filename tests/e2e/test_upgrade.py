@@ -189,6 +189,8 @@ def check_jobs(console: ServeProcess, admin: Visitor, client: Client, jobs: dict
     def apply(page: str) -> str:
         """Apply the preview to which a page leads, and return the page of the finished job."""
         admin.open(page)
+        # On a slow machine, a job computes the preview. Its page then redirects there.
+        console.wait_until(lambda: admin.open(admin.path) and "/preview/" in admin.path)
         admin.apply()
         with console.database() as database:
             newest = "SELECT state FROM console_job ORDER BY id DESC"
