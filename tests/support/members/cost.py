@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import struct
+import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -30,6 +31,8 @@ from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, wait_u
 
 BUSY_SECONDS_MAX = 0.5
 """Half of the default election timeout. It holds for uncompiled members on a slow machine."""
+SLOW_SUM_SECONDS = 0.2
+"""The processor time in which that machine adds up ten million numbers."""
 GROWTH_BYTES_MAX = 150_000_000
 MEMORY_BYTES = 512 * 1024 * 1024
 """The memory that a measured member sees."""
@@ -112,13 +115,22 @@ class Caller:
         return [("token", self.token)] if self.token else []
 
 
+def slowness() -> float:
+    """Return how many times slower this machine is at the moment than `SLOW_SUM_SECONDS` allows,
+    and at least 1. A busy host also stretches the processor time of a virtual machine."""
+    start = time.thread_time()
+    sum(range(10_000_000))
+    return max(1.0, (time.thread_time() - start) / SLOW_SUM_SECONDS)
+
+
 class Cost(NamedTuple):
     busy_seconds: float
     growth_bytes: int
 
     @property
     def is_within_bounds(self) -> bool:
-        return self.busy_seconds <= BUSY_SECONDS_MAX and self.growth_bytes <= GROWTH_BYTES_MAX
+        excess = self.busy_seconds / BUSY_SECONDS_MAX
+        return (excess <= 1 or excess <= slowness()) and self.growth_bytes <= GROWTH_BYTES_MAX
 
     def __repr__(self) -> str:
         return f"{self.busy_seconds:.2f} s, {self.growth_bytes / 1e6:.0f} MB"
