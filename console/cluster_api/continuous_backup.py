@@ -148,8 +148,10 @@ def find(
     cluster: Cluster, time: datetime | None, revision: int, *, is_whole_second: bool = False
 ) -> backup.Moment:
     """Find the backup's state at `time`, or at `revision` (0: the newest) if `time` is None.
-    `is_whole_second` says that `time` stands for the second that it ends.
-    Raises `NotRestorable` if the backup doesn't cover that time or revision."""
+    Raises `NotRestorable` if the backup doesn't cover that time or revision.
+
+    Set `is_whole_second` if the user has entered no fraction of a second. The backup then has to
+    cover only a part of that second."""
     all_periods = required_periods(cluster)
     catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
     if time is None:

@@ -33,6 +33,7 @@ def wait_for_probes(url: str) -> None:
 @pytest.mark.parametrize("kind", kinds())
 def test_probes_of_a_user_with_few_permissions_succeed(kind: str, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("kvserver.client.watch_stream.IDLE_SECONDS", 0.1)
+    # A late call would cause a probe before the client knows a key that the user may read.
     for name in ("LATE_SECONDS", "PROBE_LATE_SECONDS", "PROBE_SECONDS"):
         monkeypatch.setattr(f"kvserver.client.monitor.{name}", 3600)
     options = {"password": "secret", "timeout_seconds": SECONDS_MAX}

@@ -32,7 +32,8 @@ from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, wait_u
 BUSY_SECONDS_MAX = 0.5
 """Half of the default election timeout. It holds for uncompiled members on a slow machine."""
 SLOW_SUM_SECONDS = 0.2
-"""The processor time in which that machine adds up ten million numbers."""
+"""On a machine that needs longer to add up ten million numbers, the bound on processor time grows
+in proportion. The threshold is an estimate."""
 GROWTH_BYTES_MAX = 150_000_000
 MEMORY_BYTES = 512 * 1024 * 1024
 """The memory that a measured member sees."""
@@ -116,8 +117,8 @@ class Caller:
 
 
 def slowness() -> float:
-    """Return how many times slower this machine is at the moment than `SLOW_SUM_SECONDS` allows,
-    and at least 1. A busy host also stretches the processor time of a virtual machine."""
+    """Return the factor by which the bound on processor time grows on this machine. It is measured
+    each time, because a busy host slows down a virtual machine."""
     start = time.thread_time()
     sum(range(10_000_000))
     return max(1.0, (time.thread_time() - start) / SLOW_SUM_SECONDS)
