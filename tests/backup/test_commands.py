@@ -328,11 +328,14 @@ def test_doctor_finds_members_restored_from_different_files(
 
 
 def test_runner_has_a_name_in_the_list_of_clients(client: Client, tmp_path: Path) -> None:
-    def watching_agents() -> list[str]:
+    agents = set()
+
+    def sees_a_watch() -> bool:
         listed = json.loads(call("clients", "list", "-w=json").out)
-        return [found["agent"].split()[0] for found in listed if found.get("watch_count")]
+        agents.update(found["agent"].split()[0] for found in listed if found.get("watch_count"))
+        return bool(agents)
 
     done("backup", "init", url := str(tmp_path / "backup"))
     with runner_process(url):
-        wait_until(watching_agents, SECONDS_MAX, "the runner watches")
-        assert set(watching_agents()) == {"keydeck-backup"}
+        wait_until(sees_a_watch, SECONDS_MAX, "the runner watches")
+        assert agents == {"keydeck-backup"}
