@@ -71,7 +71,7 @@ test-newest-python: $(STAMP) ## Run `make test` with the newest supported Python
 	python=$$($(PY) -c 'from tests.support.programs import tools; print(tools.newest_python())') \
 	  && $(MAKE) --no-print-directory test PYTHON="$$python" VENV=build/newest-python
 
-test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 30 minutes)
+test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 15 minutes)
 	$(PREPARE) integration
 	$(INSTALLED) $(PYTEST) -n 4 --tier=integration $(ARGS)
 

@@ -26,6 +26,8 @@ from tests.support.members.servers import (
 from tests.support.mistakes.site import has_started
 from tests.support.programs.etcd_binaries import etcd_release
 
+pytestmark = pytest.mark.system("long")
+
 EXISTING = "--initial-cluster-state=existing"
 PAUSED = "knows it from an earlier cluster"
 WAITS = "the other members have no quorum without it"
@@ -179,7 +181,6 @@ def test_one_of_two_voters_that_lost_its_disk_gets_the_data_back(tmp_path: Path)
         assert_doctor_says(cluster, f"{member.process.name} started with an empty or outdated")
 
 
-@pytest.mark.integration
 def test_one_of_two_voters_is_not_refilled_by_etcd(tmp_path: Path) -> None:
     """The cluster could grow, and etcd would then form a quorum with the lost disk."""
     with cluster_of(tmp_path, KEYDECK_COMMAND, program("etcd")) as cluster:
@@ -190,7 +191,6 @@ def test_one_of_two_voters_is_not_refilled_by_etcd(tmp_path: Path) -> None:
         assert_stays_out(member, "recover the cluster from one of them")
 
 
-@pytest.mark.integration
 def test_member_is_not_refilled_if_etcd_would_accept_its_lost_disk_but_can_be_replaced(tmp_path):
     with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, program("etcd")) as cluster:
         member, other, _ = cluster.members
@@ -337,7 +337,6 @@ def test_one_restored_member_waits_for_the_others_instead_of_undoing_its_restore
     assert_serves(member, b"old")
 
 
-@pytest.mark.integration
 def test_members_that_etcdutl_restored_from_different_snapshots_stay_apart(three, tmp_path) -> None:
     for number in 0, 1:
         three[0].put(b"k", b"%d" % number)

@@ -13,12 +13,11 @@ import pytest
 from tests.fuzz import runner
 from tests.fuzz.choices import Choices
 from tests.fuzz.loop import virtual_loop
-from tests.support.tiers import sampled
 
-SEEDS = [range(3), range(3, 40)]
+SEEDS = [range(3), pytest.param(range(3, 40), marks=pytest.mark.system("long"))]
 
 
-@pytest.mark.parametrize("seeds", sampled(SEEDS))
+@pytest.mark.parametrize("seeds", SEEDS)
 @pytest.mark.parametrize("target", runner.TARGETS)
 def test_fuzz_target_passes_on_fixed_inputs(target: str, seeds: range, tmp_path: Path) -> None:
     for seed in seeds:

@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.system("long")
 
 
 def test_import_above_the_request_limit_shows_its_progress(tab: Visit, tmp_path: Path) -> None:

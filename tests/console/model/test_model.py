@@ -47,10 +47,9 @@ CHECKS = [
 SYSTEM = pytest.mark.system("console")
 RUNS = [
     pytest.param(KEYDECK, 0),
-    *(pytest.param(KEYDECK, seed, marks=pytest.mark.integration) for seed in range(1, 6)),
-    *(pytest.param(ETCD, seed, marks=pytest.mark.integration) for seed in range(6, 8)),
-    *(pytest.param(KEYDECK, seed, marks=SYSTEM) for seed in range(8, 14)),
-    *(pytest.param(ETCD, seed, marks=SYSTEM) for seed in range(14, 18)),
+    pytest.param(ETCD, 6, marks=pytest.mark.integration),
+    *(pytest.param(KEYDECK, seed, marks=SYSTEM) for seed in (*range(1, 6), *range(8, 14))),
+    *(pytest.param(ETCD, seed, marks=SYSTEM) for seed in (7, *range(14, 18))),
 ]
 
 
@@ -108,7 +107,7 @@ def write_more(visitor: Visitor, member: ServerProcess) -> None:
         generate.write_history(direct, visitor.model, visitor.rng, visitor.keys)
 
 
-@pytest.mark.integration
+@pytest.mark.system("long")
 @pytest.mark.parametrize("changes_id", [False, True])
 @pytest.mark.parametrize(("kind", "seed", "user"), [(KEYDECK, 20, "root"), (ETCD, 21, "root")])
 def test_pages_agree_with_the_model_after_a_restore(
