@@ -2,4 +2,4 @@
 
 ARCHITECTURE.md has a map of the packages."""
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"

@@ -1,5 +1,5 @@
 # The image of the operator and the console. `make image` builds it.
-image: keydeck:0.3.0
+image: keydeck:0.4.0
 imagePullPolicy: IfNotPresent
 # As in a Pod: [{name: my-registry}]
 imagePullSecrets: []

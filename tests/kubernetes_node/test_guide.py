@@ -162,11 +162,11 @@ def test_guide_works_from_top_to_bottom(node: Node, shell: Shell, tmp_path: Path
     ingress = {"Host": "keydeck.example.com", "X-Forwarded-Proto": "https"}
     assert console_service(node, "default").get("/login", ingress).status_code == 200
 
-    node.tag_image(KEYDECK, "registry.example/keydeck:0.3.1")
+    node.tag_image(KEYDECK, "registry.example/keydeck:0.4.1")
     members = ("get", "pods", "-l=keydeck.dev/cluster=config", "-o=jsonpath={..metadata.uid}")
     before = node.kubectl(*members)
     shell.follow("Upgrade the operator")
-    assert "keydeck:0.3.1" in node.kubectl("get", "deployment/keydeck-operator", "--output=wide")
+    assert "keydeck:0.4.1" in node.kubectl("get", "deployment/keydeck-operator", "--output=wide")
     assert node.kubectl(*members) == before
 
     uninstall, delete_data = blocks("Uninstall")

@@ -9,7 +9,7 @@ from tests.support.kubernetes.node import ETCD, KEYDECK, Node
 from tests.support.members.servers import wait_until
 
 
-@pytest.mark.parametrize("image", [KEYDECK, "keydeck:0.3.0", ETCD])
+@pytest.mark.parametrize("image", [KEYDECK, "keydeck:0.4.0", ETCD])
 def test_pod_that_requests_many_processors_runs(node: Node, image: str) -> None:
     container = {
         "name": "version",

@@ -16,7 +16,7 @@ IMAGE = "registry.example/keydeck/etcd:3.7.5-keydeck"
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 UPGRADE = """
 kubectl --namespace kube-system get configmap kubeadm-config -o yaml |
-  sed s/keydeck.0.3.0/keydeck.0.3.1/ | kubectl replace -f -
+  sed s/keydeck.0.4.0/keydeck.0.4.1/ | kubectl replace -f -
 kubeadm upgrade apply "$(kubeadm version -o short | grep -o '^v[0-9.]*')" --yes --force \
   --ignore-preflight-errors=all --skip-phases=preflight,addon,kubelet-config
 until etcdctl endpoint health; do sleep 2; done
@@ -34,14 +34,14 @@ def test_control_plane_moves_to_keydeck_through_an_upgrade_and_back(
         return str(re.findall(r"image: (\S+)", node.run("cat", MANIFEST))[0])
 
     shell, original = Shell(node, tmp_path), image()
-    for version in ("0.3.0", "0.3.1"):
+    for version in ("0.4.0", "0.4.1"):
         node.tag_image(KEYDECK, f"{IMAGE}.{version}")
     write("on-etcd")
     shell.follow("Move a kubeadm control plane to Keydeck")
     write("on-keydeck")
 
     shell.run(UPGRADE)
-    assert image() == f"{IMAGE}.0.3.1"
+    assert image() == f"{IMAGE}.0.4.1"
     write("after-upgrade")
 
     old = etcd_release("3.6")  # the release that kubeadm's image has outside of these tests

@@ -32,7 +32,7 @@ SCRIPT = Path(__file__).with_name("kubernetes-node")
 SYSTEM_PROGRAMS = ("busybox", "containerd", "ip", "nft", "nsenter", "openssl", "runc")
 ADDRESS = "10.243.0.1"
 """The node's IP address."""
-KEYDECK = "registry.example/keydeck:0.3.0"
+KEYDECK = "registry.example/keydeck:0.4.0"
 """The image that is built from this checkout. It also has the chart's default name."""
 ETCD = "registry.example/etcd:v3.7.5"
 """An image with etcd, etcdctl and etcdutl. Like the official one, it has no shell."""
@@ -179,7 +179,7 @@ def running_node(directory: Path) -> Iterator[Node]:
             built.result()
         node.import_image(archive)
         archive.unlink()
-        node.tag_image(KEYDECK, "docker.io/library/keydeck:0.3.0")
+        node.tag_image(KEYDECK, "docker.io/library/keydeck:0.4.0")
         yield node
     finally:
         node.down()
