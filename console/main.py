@@ -5,6 +5,7 @@ clusters. `manage.py` also has Django's commands for developers."""
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from argparse import ArgumentParser
@@ -60,6 +61,9 @@ def _first_argument() -> str:
 
 def _run(name: str, arguments: list[str]) -> None:
     """Run one of console/management/commands without the options that Django adds."""
+    # Collect garbage rarely. Imports free nothing, and the objects of a parsed value are freed soon
+    # without a collection.
+    gc.set_threshold(20_000)
     import django
     from django.core.management import CommandError
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import ssl
 import threading
@@ -118,8 +117,6 @@ def serve(
     """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the cluster to
     connect to. `ready` is called when the server accepts requests."""
     prepare(name, endpoints)
-    # A parsed value has many objects that are freed soon. Frequent collections would visit them.
-    gc.set_threshold(20_000)
     _run_server(host, port, ready)
     # Force the exit after a delay. Python waits for all request threads at exit, and a thread that
     # needs the stopped event loop would never finish.
