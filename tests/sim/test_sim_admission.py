@@ -19,7 +19,7 @@ from tests.support.sim.cluster import Cluster
 from tests.support.sim.damage import data_files
 from tests.support.sim.faults import profile_of
 from tests.support.sim.invariants import Durable
-from tests.support.sim.machine import Machine
+from tests.support.sim.machine import Machine, peer_url
 from tests.support.sim.scripted import Scripted
 from tests.support.storage.sim_fs import Crash
 from tests.support.tiers import sampled
@@ -60,6 +60,23 @@ def test_one_of_two_voters_waits_while_the_other_has_an_unfinished_promotion() -
         founder.start()
         scripted.run(10.0)
         assert not founder.refills and "no quorum without it" in founder.process.newcomer.reason
+
+
+@pytest.mark.parametrize("size", [3, 4])
+def test_new_member_waits_until_it_reaches_more_than_half_of_the_voters(size: int) -> None:
+    """Half of the voters may never have heard of an earlier directory of this member."""
+    with closing(Scripted(size, **schedules.SETTINGS)) as scripted:
+        scripted.run(6.0)  # until the leader's connections count as stable
+        unreachable = [follower.name for follower in scripted.followers[:2]]
+        request = rpc.MemberAddRequest(peerURLs=[peer_url("new")], isLearner=True)
+        scripted.ask(scripted.leader.name, request)
+        machine = scripted.cluster.add_machine("new")
+        scripted.fabric.set_cut({("new", name) for name in unreachable})
+        machine.start()
+        scripted.run(10.0)
+        assert not machine.has_served and "no quorum" in machine.process.newcomer.reason
+        scripted.fabric.set_cut({("new", unreachable[0])})
+        scripted.until(lambda: machine.has_served)
 
 
 def test_disk_that_comes_back_claims_no_knowledge_of_the_users_last_use() -> None:

@@ -105,6 +105,15 @@ def test_conflict_names_the_command_that_finishes(client, replace_all, at_writes
     assert call(*command, "--password=hunter2").code == 0 and contents(client) == NEW
 
 
+def test_conflict_after_a_repeated_transaction_leaves_no_doubt(client, replace_all, at_writes):
+    at_writes(range(1, 2), lose_response)  # the second write repeats the first
+    at_writes(range(3, 4), lambda send: client.put(OLD[0], "edited") and send())
+    stopped = replace_all()
+    assert "128 of 266 keys were written." in stopped.err
+    [command] = advised_commands(stopped)
+    assert call(*command).code == 0 and contents(client) == NEW
+
+
 def test_retry_does_not_overwrite_another_client(client, replace_all, at_writes) -> None:
     at_writes(range(1, 2), lambda send: client.put("/app/new/000", "theirs") and lose_request(send))
     assert "another client" in replace_all().err

@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator
 
 import pytest
+from django.core.files.uploadedfile import SimpleUploadedFile
 from django.urls import reverse
 
 from console.cluster_api import Writer
@@ -131,3 +132,23 @@ def test_import_keeps_folders_whole_in_smaller_transactions(
     assert effect(apply(as_editor, upload(as_editor, data, "json"))) == "Created 280 keys"
     keys = store.client.iterate(prefix)
     assert len({(kv.key.rpartition(b"/")[0], kv.mod_revision) for kv in keys}) == 40
+
+
+@pytest.mark.integration
+def test_import_in_smaller_transactions_deletes_only_after_it_has_written(
+    as_editor, cluster, member, put, store, prefix, monkeypatch
+) -> None:
+    """The member refuses the first batch. The job then splits the second without sending it."""
+    monkeypatch.setattr(batches, "OPS_MAX", 8)
+    restart_with(member, "--max-txn-ops=4")
+    for names in ("a/1 a/2 b/1 b/2", "kept/1 kept/2 kept/3", "kept/4 kept/5"):
+        put(names)
+    folders = {f"new{number}": {"1": "v", "2": "v"} for number in range(6)}
+    data = json.dumps({"kept": dict.fromkeys("12345", "v"), **folders}).encode()
+    file = SimpleUploadedFile("keys.json", data)
+    apply(as_editor, ask(as_editor, "import_keys", file=file, prefix=prefix, deletes="on"))
+
+    written = [kv.mod_revision for kv in store.client.iterate(prefix + b"new")]
+    assert len(written) == 12 and written == sorted(written)
+    assert len(values(prefix)) == 17
+    assert len(list(store.client.iterate(prefix, revision=written[-1]))) == 21
