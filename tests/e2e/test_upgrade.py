@@ -46,7 +46,15 @@ def expected(release: str, tmp_path: Path) -> dict[str, Any]:
 
 
 @pytest.fixture
-def console(expected: dict[str, Any], tmp_path: Path) -> Iterator[ServeProcess]:
+def snapshot(expected: dict[str, Any], tmp_path: Path) -> str:
+    """The name of the release's snapshot. The console may add another, if its schedule is due."""
+    stored = tmp_path.glob("data/snapshots/**/*.db")
+    [path] = (path for path in stored if "continuous" not in path.relative_to(tmp_path).parts)
+    return path.name
+
+
+@pytest.fixture
+def console(snapshot: str, tmp_path: Path) -> Iterator[ServeProcess]:
     process = ServeProcess(tmp_path / "data", member=KEYDECK_COMMAND)
     with process.database() as database:
         database.execute("UPDATE console_cluster SET endpoints = ?", [process.client_url])
@@ -140,7 +148,7 @@ def author_of(channel: grpc.Channel, revision: int) -> changes_pb2.Author:
 
 @each_release
 def test_console_shows_its_data_and_continues_its_jobs(
-    console: ServeProcess, expected: dict[str, Any]
+    console: ServeProcess, expected: dict[str, Any], snapshot: str
 ) -> None:
     assert console.password is None, "an account exists"
     with closing(Visitor(console.base)) as admin:
@@ -150,7 +158,7 @@ def test_console_shows_its_data_and_continues_its_jobs(
         assert "Other é" in admin.open("/clusters")
         admin.open("/alerts/recipients")
         admin.open("/c/local/maintenance")
-        check_snapshot(console, admin)
+        check_snapshot(console, admin, snapshot)
         with Client([console.client_url]) as client:
             if "backup" in expected:
                 check_backup(console, client, expected["backup"])
@@ -158,10 +166,10 @@ def test_console_shows_its_data_and_continues_its_jobs(
                 check_jobs(console, admin, client, expected["jobs"])
 
 
-def check_snapshot(console: ServeProcess, admin: Visitor) -> None:
+def check_snapshot(console: ServeProcess, admin: Visitor, name: str) -> None:
     listing = admin.open("/c/local/maintenance/snapshots")
-    [link] = set(re.findall(r'"(/c/local/maintenance/snapshots/browse\?file=[^"]*)"', listing))
-    link = unescape(link)
+    links = set(re.findall(r'"(/c/local/maintenance/snapshots/browse\?file=[^"]*)"', listing))
+    [link] = (unescape(link) for link in links if link.endswith(name))
     admin.post(link, file=link.partition("file=")[2])
     console.wait_until(lambda: "key/01" in admin.open(link))
 
