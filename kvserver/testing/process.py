@@ -112,15 +112,19 @@ class MemberProcess(ABC):
         self.data_dir.parent.mkdir(parents=True, exist_ok=True)
         with self.log_path.open("ab") as log:
             self._log_start = log.tell()
-            self.process = subprocess.Popen(
-                self.arguments(),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=self.variables(),
-                cwd=self.working_directory or self.data_dir.parent,
-                process_group=watchdog().process_group,
-            )
+            directory = self.working_directory or self.data_dir.parent
+            self.process = self._create_process(directory, log.fileno())
+
+    def _create_process(self, directory: Path, log_descriptor: int) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            self.arguments(),
+            stdin=subprocess.DEVNULL,
+            stdout=log_descriptor,
+            stderr=log_descriptor,
+            env=self.variables(),
+            cwd=directory,
+            process_group=watchdog().process_group,
+        )
 
     def start(self) -> None:
         """Start the process and wait until it is ready. Raises ServerFailed if it exits or isn't
