@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import html
 import json
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from urllib.parse import urljoin
 
 import requests
 from websockets.sync.client import ClientConnection, connect
 
+from tests.console.support.pages import select, texts
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
 
 
@@ -38,21 +38,33 @@ class AdminSession(requests.Session):
         assert response.status_code == 200, f"{path} has the status {response.status_code}"
         return response.text
 
-    @contextmanager
-    def watch(self, prefix: str) -> Iterator[ClientConnection]:
-        """Open the watch page and its WebSocket."""
-        page = self.page(f"/watch?prefix={prefix}")
-        path, position = (
-            html.unescape(re.findall(f'{name}="(.*?)"', page)[0])
-            for name in ("ws-connect", "data-position")
-        )
-        with connect(
-            self._base.replace("http", "ws") + path,
+    def submit(self, path: str, **entered: str) -> str:
+        """Open one of the cluster's pages, and send its first form that posts, with its hidden
+        fields and the `entered` ones. Return the path of the page that follows."""
+        form = select(self.page(path), "main form[method=post]")[0]
+        fields = {each["name"]: each.get("value", "") for each in select(form, "[type=hidden]")}
+        url = urljoin(f"{self._base}/c/local{path}", form.get("action", ""))
+        response = self.post(url, fields | entered, timeout=SECONDS_MAX)
+        assert response.history, f"{path} has refused the form: {texts(response.text, '.error')}"
+        return response.url.removeprefix(f"{self._base}/c/local")
+
+    def socket(self, page: str) -> ClientConnection:
+        """Open the WebSocket of a page, given as HTML."""
+        [element] = select(page, "[ws-connect]")
+        return connect(
+            self._base.replace("http", "ws") + element["ws-connect"],
             additional_headers={"Cookie": "; ".join(map("=".join, self.cookies.items()))},
             origin=self._base,
             proxy=None,
             open_timeout=SECONDS_MAX,
             max_size=None,
-        ) as socket:
+        )
+
+    @contextmanager
+    def watch(self, prefix: str) -> Iterator[ClientConnection]:
+        """Open the watch page and its WebSocket."""
+        page = self.page(f"/watch?prefix={prefix}")
+        position = select(page, "[data-position]")[0]["data-position"]
+        with self.socket(page) as socket:
             socket.send(json.dumps({"page": position}))
             yield socket
