@@ -12,7 +12,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [kubernetes, old-etcd, release, chaos, planted-bugs, host, first-year, on-call, guides, console, long, bench]
+        part: [kubernetes, old-etcd, release, chaos, planted-bugs, host, first-year, on-call, guides, console, bench]
     container:
       image: debian:12 # the release's image needs its Python, 3.11
       # Namespaces, loop devices and cgroups need the privileges, and image layers a real file system.

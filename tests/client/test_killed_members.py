@@ -24,7 +24,7 @@ SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
 HOLDER = rpc_pb2.DeleteRangeRequest(key=b"steps/holder")
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module", params=kinds())

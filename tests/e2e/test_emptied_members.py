@@ -26,8 +26,6 @@ from tests.support.members.servers import (
 from tests.support.mistakes.site import has_started
 from tests.support.programs.etcd_binaries import etcd_release
 
-pytestmark = pytest.mark.system("long")
-
 EXISTING = "--initial-cluster-state=existing"
 PAUSED = "knows it from an earlier cluster"
 WAITS = "the other members have no quorum without it"

@@ -61,7 +61,6 @@ def check_burst(cluster: Cluster, meters: list[Meter], member: ServerProcess, bu
     assert peak_bytes < MEMORY_BYTES
 
 
-@pytest.mark.system("long")
 @pytest.mark.parametrize("burst", BURSTS.values(), ids=BURSTS)
 def test_burst_above_the_budget_is_served_within_the_memory(tmp_path: Path, burst: str) -> None:
     with small_cluster(tmp_path, 1) as (cluster, meters):

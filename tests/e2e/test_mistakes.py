@@ -19,7 +19,6 @@ SEEDS = {
 """Histories with different mistakes."""
 
 
-@pytest.mark.system("long")
 @pytest.mark.parametrize("seed", SEEDS.values(), ids=SEEDS.keys())
 def test_mistakes_of_an_operator_are_noticed(tmp_path: Path, seed: int) -> None:
     counts = run_history(seed, tmp_path)

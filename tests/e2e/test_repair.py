@@ -47,8 +47,6 @@ from tests.support.storage.database_files import (
     zero_page,
 )
 
-pytestmark = pytest.mark.system("long")
-
 KEY, VALUE = b"the-key", b"the-value"
 LOG_BYTES = 10_000_000
 

@@ -23,8 +23,6 @@ from tests.support.members.clusters import Cluster, ClusterMember, cluster_of, r
 from tests.support.members.servers import KEYDECK_COMMAND, kinds, program, refusal, wait_until
 from tests.support.mistakes.site import has_started
 
-pytestmark = pytest.mark.system("long")
-
 LAX = ("--strict-reconfig-check=false",)
 FORCE = "--force-new-cluster"
 

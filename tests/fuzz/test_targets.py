@@ -14,7 +14,7 @@ from tests.fuzz import runner
 from tests.fuzz.choices import Choices
 from tests.fuzz.loop import virtual_loop
 
-SEEDS = [range(3), pytest.param(range(3, 40), marks=pytest.mark.system("long"))]
+SEEDS = [range(3), pytest.param(range(3, 40), marks=pytest.mark.integration)]
 
 
 @pytest.mark.parametrize("seeds", SEEDS)

@@ -13,7 +13,7 @@ from kvserver.machine.services import MEMBER, start
 from tests.machine.local_system import LocalSystem, put, value
 from tests.support.members.servers import wait_until
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from tests.machine.local_system import LocalSystem, members, put, value, wait_fo
 from tests.support.members.servers import wait_until
 from tests.support.programs import s3
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 
 def test_killed_init_continues_and_never_founds_a_second_cluster(m1, tmp_path) -> None:

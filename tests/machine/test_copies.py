@@ -27,7 +27,7 @@ from tests.machine.production_guide import section
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ETCD, wait_until
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 
 def second_cluster(system: LocalSystem) -> str:

@@ -61,7 +61,7 @@ def test_simulation_with_random_faults_violates_no_invariant(seed: int) -> None:
     assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
 
 
-@pytest.mark.system("long")
+@pytest.mark.integration
 def test_fixed_simulation_seeds_exercise_every_feature(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run without violations says nothing about a feature that it never reaches."""
     places = {

@@ -37,7 +37,6 @@ PARTS = {
     "on-call": "the alert rules, and a drill of faults with Prometheus, on Keydeck and on etcd",
     "guides": "the examples of the documentation",
     "console": "accessibility and keyboard use of every page, and the pages' tests against etcd",
-    "long": "scenarios and sweeps that are too slow to run for each change",
     "bench": "one short run of the benchmark",
 }
 """The parts of the system tier."""

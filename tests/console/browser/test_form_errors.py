@@ -7,8 +7,6 @@ from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit
 
-pytestmark = pytest.mark.system("long")
-
 
 @pytest.mark.parametrize(
     ("path", "entered", "invalid"),

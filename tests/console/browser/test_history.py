@@ -11,8 +11,6 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, visit
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
-pytestmark = pytest.mark.system("long")
-
 KEY = b"/history/<b>key"
 
 

@@ -10,8 +10,6 @@ from playwright.sync_api import expect
 from tests.console.support.browser import Visit, expect_state, expect_success
 from tests.console.support.store import Store
 
-pytestmark = pytest.mark.system("long")
-
 LEASE = 0x77
 
 

@@ -20,8 +20,6 @@ from tests.support.access.clusters import AuthAdmin
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess
 
-pytestmark = pytest.mark.system("long")
-
 PASSWORD = "a password, typed"
 
 

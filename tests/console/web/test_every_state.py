@@ -38,7 +38,7 @@ from tests.support.members.clusters import CALM, SECONDS_MAX, cluster_of
 from tests.support.members.clusters import Cluster as Servers
 from tests.support.members.servers import kinds, program, wait_until
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 STATES = ("one-prefix", "rejected", "tunnel", "full", "member-down", "no-quorum")
 NOTHING = r"has no (keys|leases|users)\b|\| No (keys yet|leases|locks|users yet|roles yet) \|"

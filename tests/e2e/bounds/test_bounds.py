@@ -32,7 +32,6 @@ def test_every_rpc_method_and_http_path_of_the_client_port_has_a_case() -> None:
     assert not entrances - {case.entrance for case in CASES}
 
 
-@pytest.mark.system("long")
 @pytest.mark.parametrize(
     "case", CASES, ids=lambda case: f"{case.entrance.rpartition('/')[2]}: {case.name}"
 )
@@ -43,7 +42,6 @@ def test_input_stays_within_the_bounds(cluster: MeasuredCluster, case: Case) -> 
         assert all(cost.is_within_bounds for cost in costs.values()), f"as {user}: {costs}"
 
 
-@pytest.mark.system("long")
 def test_restart_after_all_inputs_stays_within_the_bounds(cluster: MeasuredCluster) -> None:
     cost = cluster.measure_restart()
     print(f"\n  {cost}", end="")

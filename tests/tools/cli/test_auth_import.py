@@ -352,7 +352,7 @@ def test_deletion_with_an_unknown_outcome_explains_the_count(cluster, monkeypatc
     assert ("subtract 1 from --expect-deletions" in stopped.err) == was_sent
 
 
-@pytest.mark.system("long")
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 @pytest.mark.parametrize("tokens", ["simple", "jwt"])
 def test_writers_and_a_watcher_get_no_errors_during_200_changes(kind, tokens, tmp_path):

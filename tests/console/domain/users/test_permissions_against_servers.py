@@ -28,7 +28,7 @@ from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 CHECKS = 3000
 USERS, ROLES, LEASES = 10, 12, 6

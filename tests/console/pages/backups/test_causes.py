@@ -34,7 +34,7 @@ from tests.console.support.snapshots import damage
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
 
-pytestmark = pytest.mark.system("long")
+pytestmark = pytest.mark.integration
 
 SECONDS_MAX = 120
 PAGE, RESTORE = (reverse(name, args=["both"]) for name in ("snapshots", "restore_keys"))

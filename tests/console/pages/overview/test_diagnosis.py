@@ -47,7 +47,7 @@ from tests.support.members.servers import (
     wait_until,
 )
 
-pytestmark = [pytest.mark.system("long"), pytest.mark.parametrize("kind", kinds())]
+pytestmark = [pytest.mark.integration, pytest.mark.parametrize("kind", kinds())]
 
 SECONDS_MAX = 120.0
 TIMEOUT_SECONDS = 2.0
