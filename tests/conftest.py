@@ -1,7 +1,7 @@
 """Settings for all tests. See also the plugins `environment` and `tiers` in tests/support.
 
 Hypothesis generates the same examples in every run, without deadlines. With
-`--hypothesis-profile=random` each run gets new examples, as the nightly run does.
+`--hypothesis-profile=random` each run gets new examples.
 """
 
 import gc

@@ -17,6 +17,8 @@ from tests.support.members.servers import (
     running,
 )
 
+pytestmark = pytest.mark.real_starts
+
 CLOSED = ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"]
 
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.console.support.serving import ServeProcess
 
+pytestmark = pytest.mark.real_starts
+
 PROGRAMS = Path(sys.executable).parent
 """The checkout's programs, because compiled modules have only the code for their own platform."""
 FIXTURES = """

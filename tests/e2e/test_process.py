@@ -21,6 +21,8 @@ from tests.support import grpc_stubs as services
 from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, ServerProcess, wait_until
 from tests.support.tiers import require_root
 
+pytestmark = pytest.mark.real_starts
+
 STOP_SECONDS_MAX = 60.0
 """Timeout for a stop on a busy machine. The first test checks the server's own limits."""
 

@@ -30,6 +30,7 @@ from kvserver.machine.state import to_json
 from kvserver.machine.system import System
 from kvserver.testing.watchdog import watchdog
 from kvserver.tools.cli.environment_files import parse_variables
+from tests.support.members.forked import can_fork, fork_member
 from tests.support.members.servers import PROGRAMS, wait_until
 
 KILLED = 128 + signal.SIGKILL
@@ -156,14 +157,16 @@ class LocalSystem(System):
         variables = dict(pair.split("=") for pair in fields["Environment"].split())
         variables |= self.machine.variables(Path(fields["EnvironmentFile"]).stem)
         program, *arguments = Template(fields["ExecStart"]).substitute(variables).split()
+        command = [PROGRAMS / Path(program).name, *arguments]
+        variables = os.environ | variables
         with (self.root / f"{unit}.log").open("wb") as log:
-            self._processes[unit] = subprocess.Popen(
-                [PROGRAMS / Path(program).name, *arguments],
-                env=os.environ | variables,
-                stdout=log,
-                stderr=log,
-                process_group=watchdog().process_group,
-            )
+            if unit == services.MEMBER and can_fork(variables):
+                self._processes[unit] = fork_member(command, variables, Path.cwd(), log.fileno())
+            else:
+                group = watchdog().process_group
+                self._processes[unit] = subprocess.Popen(
+                    command, env=variables, stdout=log, stderr=log, process_group=group
+                )
 
     def stop(self, unit: str) -> None:
         self._reach(f"stop {unit}")

@@ -2,7 +2,7 @@
 
 Imports take four fifths of a member's start. A forked member is a child of the test process, like
 any other, but it shows no fault of the entry point or of the imports. So these get real starts:
-the tests with the marker `real_starts`, the system tier, and members with variables of their own.
+the tests with the marker `real_starts`, the system tier, and members with unusual variables.
 
 Forks of one process have the same hashes of strings, which would hide replicas that diverge. So a
 fork server has only one running member, and there are as many servers as members.
@@ -24,11 +24,12 @@ from pathlib import Path
 import pytest
 
 from kvserver.testing.process import polls
+from kvserver.testing.watchdog import watchdog
 from tests.support.tiers import Tier, tier_of
 
 PR_SET_CHILD_SUBREAPER = 36
-MAY_DIFFER = ("PYTEST_CURRENT_TEST",)
-"""The variables in which a forked member may differ from its fork server."""
+MAY_DIFFER = ("PYTEST_CURRENT_TEST", "ETCD_", "GOFAIL_")
+"""The prefixes of the variables in which a forked member may differ from its fork server."""
 
 _lock = threading.Lock()
 _servers: list[ForkServer] = []
@@ -116,15 +117,11 @@ def can_fork(variables: Mapping[str, str]) -> bool:
 
 
 def _comparable(variables: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in variables.items() if name not in MAY_DIFFER}
+    return {name: value for name, value in variables.items() if not name.startswith(MAY_DIFFER)}
 
 
 def fork_member(
-    arguments: Sequence[str | Path],
-    variables: Mapping[str, str],
-    directory: Path,
-    process_group: int,
-    log: int,
+    arguments: Sequence[str | Path], variables: Mapping[str, str], directory: Path, log: int
 ) -> ForkedProcess:
     """Start a member. `arguments` begin with the path of `kvserver`, and `log` is the file
     descriptor for its output."""
@@ -132,7 +129,7 @@ def fork_member(
         "arguments": [os.fspath(word) for word in arguments],
         "variables": dict(variables),
         "directory": os.path.abspath(directory),
-        "process_group": process_group,
+        "process_group": watchdog().process_group,
     }
     with _lock:
         server = next(filter(ForkServer.is_free, _servers), None)

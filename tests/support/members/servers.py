@@ -29,7 +29,6 @@ import pytest
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.process import POLL_SECONDS, MemberProcess, polls
-from kvserver.testing.watchdog import watchdog
 from tests.support import grpc_stubs as services
 from tests.support import logged_exceptions
 from tests.support.members.forked import can_fork, fork_member
@@ -103,8 +102,7 @@ class ServerProcess(MemberProcess):
 
     def _create_process(self, directory: Path, log_descriptor: int):
         if tuple(self.command) == (str(PROGRAMS / "kvserver"),) and can_fork(self.variables()):
-            group = watchdog().process_group
-            return fork_member(self.arguments(), self.variables(), directory, group, log_descriptor)
+            return fork_member(self.arguments(), self.variables(), directory, log_descriptor)
         return super()._create_process(directory, log_descriptor)
 
     def answers(self) -> bool:
