@@ -46,7 +46,7 @@ def _explain(cause: str, log: Sequence[str]) -> tuple[str, str]:
         )
     if has("Applying user credentials"):
         if "AUTH extension not supported" in cause or "No suitable authentication" in cause:
-            advice = "Use mailtos://, or omit the user name and password."
+            advice = "Check the port, or omit the user name and password."
             return "The mail server doesn't accept passwords on this connection", advice
         advice = "Check both, and percent-encode special characters, such as %40 for @."
         return "The mail server rejected the user name or password", advice
@@ -54,7 +54,11 @@ def _explain(cause: str, log: Sequence[str]) -> tuple[str, str]:
         advice = "Check the host name, and that the console's machine trusts the server's CA."
         return "The mail server's certificate isn't valid", advice
     if cause.startswith("STARTTLS extension not supported"):
-        return "The mail server doesn't offer STARTTLS", "Check the port, which is usually 587."
+        advice = (
+            "Check the port, which is usually 587. Without TLS, only mailto:// without a password "
+            "is allowed."
+        )
+        return "The mail server doesn't offer STARTTLS", advice
     if cause.startswith("[SSL") or has(STARTTLS_STEP):
         advice = "Check the port. Port 465 needs the option mode=ssl, and port 587 doesn't."
         return "The TLS handshake with the mail server failed", advice

@@ -1,9 +1,10 @@
 """Sends one alert message to a recipient's address.
 
 The address is either a webhook URL, which gets JSON, or a URL such as slack://…, which the library
-apprise handles. There are two security rules:
+apprise handles. There are three security rules:
 
 - An address contains secrets, so errors never show it.
+- A mail server's password is sent only with TLS.
 - A user must not be able to read from the console's network by entering an internal URL. So errors
   never show the response's body, and redirects aren't followed."""
 
@@ -122,12 +123,21 @@ def _service(address: str, payload: dict[str, Any] | None = None) -> Any:
         arguments = default_options(str(service.service_name), payload)
         arguments |= url_to_dict(address) | options
         service = Apprise.instantiate(arguments, asset=asset, suppress_exceptions=False)
+    if _is_email(service) and service.password and service.secure_mode == "insecure":
+        service.secure_mode = "starttls"  # the port stays the same
     service.optional = False  # otherwise apprise reports a failure as a success
     service.redirects = False
     # apprise passes this attribute on to `requests`. It is False if the address has verify=no.
     service.verify_certificate = service.verify_certificate and verify_option()
     service.overflow_mode = OverflowMode.TRUNCATE
     return service
+
+
+def _is_email(service: Any) -> bool:
+    """Whether the plugin sends through an SMTP server. That of Delta Chat does too."""
+    from apprise.plugins.email import NotifyEmail
+
+    return isinstance(service, NotifyEmail)
 
 
 def _check_host(address: str) -> None:
@@ -203,7 +213,7 @@ def _notify(service: Any, payload: dict[str, Any]) -> None:
         if result:
             return
         logs = list(result.logs())
-    if service.service_name == "E-Mail":
+    if _is_email(service):
         raise SendError(email_error([log.message for log in logs]))
     # The other lines of the debug level contain the message and the response's body.
     lines = [log.message for log in logs if log.level != "DEBUG"]

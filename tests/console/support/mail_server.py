@@ -35,6 +35,7 @@ class MailServer(ThreadingTCPServer):
             self.replies["STARTTLS"] = "220 ready"
         self.tls = tls
         self.port = self.server_address[1]
+        self.commands: list[str] = []
         self.received: list[EmailMessage] = []
 
 
@@ -46,6 +47,7 @@ class _Handler(StreamRequestHandler):
             self._reply("CONNECT")
             while line := self.rfile.readline():
                 command = line.split()[0].upper().decode()
+                self.server.commands.append(command)
                 reply = self._reply(command)
                 if command == "STARTTLS" and self.server.tls:
                     self.request = self.server.tls.wrap_socket(self.request, server_side=True)

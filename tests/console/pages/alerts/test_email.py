@@ -42,6 +42,10 @@ def address(port: int) -> str:
     return EMAIL_EXAMPLE.replace("smtp.example.com:587", f"127.0.0.1:{port}")
 
 
+def without_password(url: str) -> str:
+    return url.replace("mailtos://USER:PASSWORD@", "mailto://")
+
+
 def error_of(url: str) -> str:
     with pytest.raises(SendError) as raised:
         send(url, PAYLOAD)
@@ -82,11 +86,11 @@ def test_rejection_is_reported_with_its_kind_and_code(tls, command, code, kind) 
     assert kind in error and f"SMTP {code}" in error
 
 
-@pytest.mark.parametrize("command", ["AUTH", "MAIL", "RCPT"])
+@pytest.mark.parametrize("command", ["MAIL", "RCPT"])
 def test_server_that_requires_starttls_is_reported_with_the_scheme(command: str) -> None:
     reply = f"530 5.7.0 Must issue a STARTTLS command first {SERVER_TEXT}"
     with running_mail_server(**{command: reply}) as server:
-        error = error_of(address(server.port).replace("mailtos:", "mailto:"))
+        error = error_of(without_password(address(server.port)))
     assert "requires encryption (SMTP 530). Use mailtos://" in error
 
 
@@ -95,10 +99,50 @@ def test_server_that_requires_a_password_is_not_reported_as_requiring_starttls(t
         assert "requires a password" in error_of(address(server.port))
 
 
-def test_server_without_authentication_is_reported() -> None:
-    with running_mail_server(EHLO="250 mail") as server:
-        error = error_of(address(server.port).replace("mailtos:", "mailto:"))
-    assert "doesn't accept passwords" in error
+def test_server_without_authentication_is_reported(tls) -> None:
+    with running_mail_server(tls) as server:
+        server.replies["EHLO"] = "250-mail\r\n250 STARTTLS"
+        assert "doesn't accept passwords" in error_of(address(server.port))
+
+
+PLAIN_URLS = [
+    "mailto://USER:PASSWORD@127.0.0.1:{}?from=a@example.com&to=b@example.com",
+    "mailto://127.0.0.1:{}?user=USER&pass=PASSWORD&from=a@example.com&to=b@example.com",
+    "mailtos://USER:PASSWORD@127.0.0.1:{}?mode=insecure&from=a@example.com&to=b@example.com",
+    "deltachat://USER:PASSWORD@127.0.0.1:{}?from=a@example.com&to=b@example.com",
+]
+
+
+@pytest.mark.parametrize("url", PLAIN_URLS)
+def test_password_of_a_plain_url_is_sent_after_starttls(tls, url: str) -> None:
+    with running_mail_server(tls) as server:
+        send(url.format(server.port), PAYLOAD)
+    assert server.commands[:4] == ["EHLO", "STARTTLS", "EHLO", "AUTH"] and server.received
+
+
+@pytest.mark.parametrize("url", PLAIN_URLS)
+def test_password_is_not_sent_to_a_server_without_starttls(url: str) -> None:
+    with running_mail_server() as server:
+        error = error_of(url.format(server.port))
+    assert "AUTH" not in server.commands
+    assert "doesn't offer STARTTLS" in error and "password" in error
+
+
+def test_password_is_sent_to_an_untrusted_server_only_with_verify_no(tls, monkeypatch) -> None:
+    monkeypatch.delenv("SSL_CERT_FILE")
+    with running_mail_server(tls) as server:
+        url = PLAIN_URLS[0].format(server.port)
+        assert "certificate" in error_of(url) and "AUTH" not in server.commands
+        send(f"{url}&verify=no", PAYLOAD)
+    assert server.received
+
+
+@pytest.mark.parametrize("offers_starttls", [False, True])
+def test_relay_without_a_password_needs_no_tls(tls, monkeypatch, offers_starttls: bool) -> None:
+    monkeypatch.delenv("SSL_CERT_FILE")  # local relays often have a self-signed certificate
+    with running_mail_server(tls if offers_starttls else None) as server:
+        send(without_password(address(server.port)), PAYLOAD)
+    assert server.received
 
 
 def test_message_is_plain_text_with_its_line_breaks(tls) -> None:
