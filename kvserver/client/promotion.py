@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any
 
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import CallFailed, OutcomeUnknown, code_of
+from kvserver.client.member_urls import MemberUrls
 from kvserver.client.stubs import Stubs
 from kvserver.client.transport import Transport
 from kvserver.client.waiting import Inbox, monotonic
@@ -36,9 +37,10 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
         return await transport.write(_promote, request, deadline - monotonic())
 
     search_seconds = min(transport.config.connect_seconds, (deadline - monotonic()) / 2)
+    endpoints = _candidates(transport.config, leader, listed.members)
     with ExitStack() as opened:
         channel = await _connect_to_member(
-            transport, opened, leader, status.header.cluster_id, search_seconds
+            transport, opened, endpoints, (status.header.cluster_id, leader.ID), search_seconds
         )
         if channel is not None:
             return await transport.write_on(channel, _promote, request, deadline - monotonic())
@@ -57,10 +59,14 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
 
 
 async def _connect_to_member(
-    transport: Transport, opened: ExitStack, member: rpc.Member, cluster_id: int, seconds: float
+    transport: Transport,
+    opened: ExitStack,
+    endpoints: Iterable[Endpoint],
+    ids: tuple[int, int],
+    seconds: float,
 ) -> Stubs | None:
-    """Return a channel on which `member` responds, or None after at most `seconds`. All channels
-    stay open until the caller closes the stack `opened`."""
+    """Return a channel on which the member with the `ids` (cluster ID, member ID) responds, or None
+    after at most `seconds`. All channels stay open until the caller closes the stack `opened`."""
     deadline = monotonic() + seconds
     metadata = transport.metadata(signs_in=False)
     ended = Inbox[Any]()
@@ -76,32 +82,27 @@ async def _connect_to_member(
         calls[call] = channel
         call.add_done_callback(ended.put)
 
-    for endpoint in _candidates(transport.config, member.clientURLs):
+    for endpoint in endpoints:
         probe(endpoint)
     while calls and (call := await ended.take(deadline)):
         channel = calls.pop(call)
         if code_of(call) is not Code.OK:
             continue
         header = call.result().header
-        if header.cluster_id == cluster_id and header.member_id == member.ID:
+        if (header.cluster_id, header.member_id) == ids:
             return channel
         if connections[channel.endpoint] < CONNECTIONS_MAX:
             probe(channel.endpoint)
     return None
 
 
-def _candidates(config: ClientConfig, advertised_urls: Iterable[str]) -> set[Endpoint]:
+def _candidates(
+    config: ClientConfig, leader: rpc.Member, members: Iterable[rpc.Member]
+) -> set[Endpoint]:
     """Return the endpoints at which the leader may be reachable: the configured endpoints, which
-    may be tunnels, and its `advertised_urls`. If the client uses TLS, advertised URLs without TLS
-    are omitted, so that the auth token isn't sent to them as plain text."""
-    endpoints = set(config.endpoints)
-    needs_tls = any(endpoint.is_tls for endpoint in endpoints)
-    for url in advertised_urls:
-        with suppress(ValueError):
-            endpoint = Endpoint.parse(url)
-            if endpoint.is_tls or not needs_tls:
-                endpoints.add(endpoint)
-    return endpoints
+    may be tunnels, and its advertised URLs."""
+    urls = MemberUrls(config.endpoints, (url for member in members for url in member.clientURLs))
+    return {*config.endpoints, *urls.usable(leader.clientURLs)}
 
 
 def _status(stubs: Stubs) -> Any:

@@ -41,6 +41,7 @@ from kvserver.client.errors import (
     code_of,
     is_token_expired,
 )
+from kvserver.client.member_urls import MemberUrls, parsed_urls
 from kvserver.client.stubs import REQUIRE_LEADER
 from kvserver.client.tls import connect_tls, explained, tls_context
 from kvserver.client.waiting import Inbox, deadline_in, monotonic, run
@@ -55,7 +56,6 @@ NEXT_READ_SECONDS = 0.1
 """How long the test for a quorum waits for one member before it also asks the next."""
 REPEAT_SECONDS = 0.5
 """The pause before a poll is repeated, because its result was inconclusive."""
-LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "::1", "0.0.0.0", "::"})
 
 NO_TOKEN = UserEmpty.message
 TLS_REJECTION = re.compile(
@@ -95,13 +95,12 @@ class Observer:
         self._members = members or [
             Member(0, "", False, (str(endpoint),)) for endpoint in client.config.endpoints
         ]
-        self._locate = locate or self._advertised_endpoints
+        self._urls = MemberUrls(self._configured)
+        self._locate = locate or (lambda member: self._urls.usable(member.endpoints))
         self._cluster_id = 0
         self._reached_at: dict[int, Endpoint] = {}
         self._responders: set[tuple[Endpoint, int]] = set()
         """Each endpoint with the IDs of the members that have responded at it."""
-        self._is_local = any(endpoint.is_socket for endpoint in self._configured)
-        """Whether the cluster is known to run on this machine."""
         self._unresponsive: set[Endpoint] = set()
         self._unconfirmed_since: float | None = None
         self._log_progress = LogProgress()
@@ -194,19 +193,6 @@ class Observer:
         distinct = dict.fromkeys([*self._configured, *located])
         return [endpoint for endpoint in distinct if endpoint not in self._foreign]
 
-    def _advertised_endpoints(self, member: Member) -> list[Endpoint]:
-        configured = self._configured
-        endpoints = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
-        for endpoint in _client_endpoints([member]):
-            # Skip a remote member's localhost URL. It could lead to a local server, which has the
-            # same IDs if it was started with the same flags.
-            if endpoint.host in LOCAL_HOSTS and not self._is_local:
-                continue
-            # If the client uses TLS, skip plain URLs, so that its credentials stay encrypted.
-            if endpoint.is_tls or not any(other.is_tls for other in configured):
-                endpoints.append(endpoint)
-        return endpoints
-
     def _prefers_advertised(self) -> bool:
         """Whether to address members at their advertised URLs instead of the configured endpoints.
 
@@ -220,7 +206,7 @@ class Observer:
         members = self._members
         return (
             len(configured) < len(members)
-            or any(endpoint in configured for endpoint in _client_endpoints(members))
+            or any(endpoint in configured for endpoint in parsed_urls(_client_urls(members)))
             or any(self._is_load_balancer(endpoint) for endpoint in configured)
         )
 
@@ -366,8 +352,7 @@ class Observer:
 
     def _set_members(self, members: Sequence[Member]) -> None:
         self._members = members
-        if _local_ports(self._configured) & _local_ports(_client_endpoints(members)):
-            self._is_local = True
+        self._urls.learn(_client_urls(members))
 
     def _with_status(
         self, member: Member, results: Sequence[EndpointResult], leaderless: set[Endpoint]
@@ -547,17 +532,8 @@ def _needs_token(result: EndpointResult) -> bool:
     return failure is not None and (failure.message == NO_TOKEN or is_token_expired(failure))
 
 
-def _client_endpoints(members: Iterable[Member]) -> list[Endpoint]:
-    endpoints = []
-    for member in members:
-        for url in member.endpoints:
-            with suppress(ValueError):
-                endpoints.append(Endpoint.parse(url))
-    return endpoints
-
-
-def _local_ports(endpoints: Iterable[Endpoint]) -> set[int]:
-    return {endpoint.port for endpoint in endpoints if endpoint.host in LOCAL_HOSTS}
+def _client_urls(members: Iterable[Member]) -> list[str]:
+    return [url for member in members for url in member.endpoints]
 
 
 def _has_responded(member: Member) -> bool:

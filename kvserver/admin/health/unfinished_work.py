@@ -13,7 +13,7 @@ from kvserver.admin.health.facts import Member
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.metrics import Metrics
 from kvserver.admin.health.model import Finding, Health, Severity
-from kvserver.admin.health.observer import LOCAL_HOSTS
+from kvserver.client.member_urls import LOCAL_HOSTS
 from kvserver.platform.url_resolution import is_on_network, resolve_host, resolved_url
 
 FORCED = "keydeck_force_new_cluster_enabled"

@@ -12,7 +12,7 @@ import re
 import sys
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from getpass import GetPassWarning
@@ -25,6 +25,7 @@ from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
 from kvserver.client.config import ExpectedNames, flags_prefer_tls
 from kvserver.client.errors import is_member_at_fault
+from kvserver.client.member_urls import MemberUrls, cluster_endpoints, parsed_urls
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
 from kvserver.client.waiting import deadline_in
@@ -298,13 +299,7 @@ def print_advice(message: str) -> None:
 def connect_to_all_members(settings: CtlSettings) -> Connection:
     """Connect to every member, for requests that a member answers only for its own clients.
 
-    The connection uses the user's endpoints and the client URLs that the members advertise. An
-    advertised URL may lead to another cluster: if the user connects through a tunnel,
-    localhost:2379 may be a cluster on the user's own machine. Therefore:
-
-    - A URL that responds with another cluster ID is left out.
-    - A single-member cluster is reached only through the user's endpoints. Its ID proves nothing,
-      because all such clusters have the same ID with default flags.
+    The connection uses `cluster_endpoints`, except those that respond with another cluster ID.
 
     Raises `CommandFailed` if the settings are invalid or signing in fails, and `CallFailed` if the
     members can't be listed."""
@@ -312,8 +307,8 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
     member_list = connection.client.list_members(serializable=True)
     if len(member_list.members) == 1:
         return connection
-    advertised = [url for member in member_list.members for url in member.clientURLs]
-    urls = list(dict.fromkeys([*endpoint_texts(settings), *advertised]))
+    endpoints = cluster_endpoints(connection.client.config.endpoints, member_list.members)
+    urls = list(map(str, endpoints))
     results = Connection(settings, urls).fan_out(
         lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest()
     )
@@ -326,10 +321,20 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
     responding_ids = {result.response.header.member_id for result in results if result.response}
     for member in member_list.members:
         if member.ID not in responding_ids and not member.isLearner:  # learners reject MemberList
-            name = member.name or f"{member.ID:x}"
-            text = f"{name} doesn't answer at {', '.join(member.clientURLs) or 'any address'}"
+            text = _absence_text(member, endpoints)
             print(f"Warning: {text}; the result may be incomplete", file=sys.stderr)
     return Connection(settings, cluster_urls)
+
+
+def _absence_text(member: rpc_pb2.Member, asked: Sequence[Endpoint]) -> str:
+    name = member.name or f"{member.ID:x}"
+    urls = ", ".join(member.clientURLs)
+    if urls and set(asked).isdisjoint(parsed_urls(member.clientURLs)):
+        return (
+            f"{name} wasn't asked at {urls}, because a URL without TLS or on localhost may be "
+            "unsafe. Add the member's address to --endpoints"
+        )
+    return f"{name} doesn't answer at {urls or 'any address'}"
 
 
 def endpoint_texts(settings: CtlSettings) -> list[str]:
@@ -443,10 +448,8 @@ def with_members_trusted(client: Client) -> Client:
         members = client.list_members(serializable=True).members
     except CallFailed:
         return client
-    endpoints = list(config.endpoints)
-    for url in (url for member in members for url in member.clientURLs):
-        with suppress(ValueError):  # a URL that clients can't parse
-            endpoints.append(Endpoint.parse(url))
+    urls = [url for member in members for url in member.clientURLs]
+    endpoints = [*config.endpoints, *MemberUrls(config.endpoints, urls).usable(urls)]
     secured = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint.is_tls]
     authority, names = _trust_any_certificate(secured, config.connect_seconds)
     client.close()
@@ -468,13 +471,27 @@ def _trust_any_certificate(
 
 
 def member_endpoints(settings: CtlSettings) -> list[str]:
-    """Return the endpoints given on the command line, or with `--cluster` those of all members."""
+    """Return the endpoints given on the command line, or with `--cluster` those of all members.
+    Raises `CommandFailed` if a member could be called only by sending credentials without TLS."""
     if not settings.cluster:
         return endpoint_texts(settings)
-    connection = Connection(settings)
+    client = Connection(settings).client
     with call_errors(text="failed to fetch endpoints from etcd cluster member list: {}"):
-        response = connection.client.list_members()
-    return [url for member in response.members for url in member.clientURLs]
+        members = client.list_members().members
+    return [url for member in members for url in _urls_for_credentials(client.config, member)]
+
+
+def _urls_for_credentials(config: ClientConfig, member: rpc_pb2.Member) -> Sequence[str]:
+    if not (config.user or config.token):
+        return member.clientURLs
+    is_safe = MemberUrls(config.endpoints).keeps_encryption
+    urls = [url for url in member.clientURLs if all(map(is_safe, parsed_urls([url])))]
+    if member.clientURLs and not urls:
+        raise CommandFailed(
+            f"{member.name} has no client URL with TLS, so --cluster would send your credentials "
+            f"unencrypted to {member.clientURLs[0]}. List the members in --endpoints instead"
+        )
+    return urls
 
 
 def parse_id(text: str, error: str, *, is_signed: bool = False) -> int:
