@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
 
 from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import cluster_errors
 from console.models import Cluster
-from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.admin.health.model import Health
-from kvserver.admin.history.changes_service import AdjacentChanges, find_revision, read_authors
+from kvserver.admin.history.changes_service import (
+    AdjacentChanges,
+    AuthorInquiry,
+    find_revision,
+    read_authors,
+)
 from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
@@ -82,18 +85,12 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Adjacen
     """Find the revision that the cluster had at the time `at`. Only members that responded in
     `health` are asked. Returns None if there is no leader, or if the members have no recorded times
     or don't show them to this user."""
-    endpoints = [Endpoint.parse(row.member.reached_at) for row in health.rows if row.member.status]
-    if not endpoints or not health.leader:
+    names = _responding_members(health)
+    if not names or not health.leader:
         return None
-    ask = partial(
-        fan_out,
-        clients.of(cluster),
-        endpoints,
-        lambda stubs: stubs.changes.Authors,
-        seconds=SEARCH_CALL_SECONDS,
-    )
+    inquiry = AuthorInquiry(clients.of(cluster), names, SEARCH_CALL_SECONDS)
     try:
-        return find_revision(ask, at.timestamp(), health.revision)
+        return find_revision(inquiry.ask, at.timestamp(), health.revision)
     except CallFailed:
         return None
 
@@ -101,11 +98,9 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Adjacen
 def authors_if_quick(cluster: Cluster, revisions: Collection[int]) -> dict[int, RecordedAuthor]:
     """Return the author of each revision. The result is empty if the members don't record authors
     or don't respond quickly. That isn't an error, because pages also work without authors."""
-    endpoints = clients.of(cluster).config.endpoints
+    names = _configured_endpoints(cluster)
     try:
-        return _look_up(
-            cluster, endpoints, revisions, CALL_SECONDS, OTHER_MEMBERS_WAIT_SECONDS
-        ).authors
+        return _look_up(cluster, names, revisions, CALL_SECONDS, OTHER_MEMBERS_WAIT_SECONDS).authors
     except CallFailed:
         return {}
 
@@ -116,53 +111,49 @@ def authors_from_all_members(
     """Ask every member that responded in `health` for the authors, and wait for each. Only the
     member that received a write knows the client's address. `seconds` replaces the long default
     timeout. Raises `ClusterError` if no member answers."""
-    members = [row.member for row in health.rows]
-    names = {Endpoint.parse(member.reached_at): member.label for member in members if member.status}
-    endpoints = list(names) or clients.of(cluster).config.endpoints
+    responding = _responding_members(health)
+    names = responding or _configured_endpoints(cluster)
     with cluster_errors():
-        lookup = _look_up(cluster, endpoints, revisions, seconds or SEARCH_CALL_SECONDS)
-    lookup.unanswered = {names.get(Endpoint.parse(url), url) for url in lookup.unanswered}
-    lookup.etcd_members = {names.get(Endpoint.parse(url), url) for url in lookup.etcd_members}
-    if names:
-        lookup.unanswered |= {member.label for member in members if not member.status}
+        lookup = _look_up(cluster, names, revisions, seconds or SEARCH_CALL_SECONDS)
+    if responding:
+        lookup.unanswered |= {row.member.label for row in health.rows if not row.member.status}
     return lookup
+
+
+def _responding_members(health: Health) -> dict[Endpoint, str]:
+    members = [row.member for row in health.rows]
+    return {Endpoint.parse(member.reached_at): member.label for member in members if member.status}
+
+
+def _configured_endpoints(cluster: Cluster) -> dict[Endpoint, str]:
+    return {endpoint: str(endpoint) for endpoint in clients.of(cluster).config.endpoints}
 
 
 def _look_up(
     cluster: Cluster,
-    endpoints: Sequence[Endpoint],
+    names: Mapping[Endpoint, str],
     revisions: Collection[int],
     seconds: float,
     others_seconds: float | None = None,
 ) -> AuthorLookup:
-    """Ask `endpoints` with the timeouts of `fan_out`. In the result, the sets have endpoints
-    instead of names. Raises `CallFailed` if no member returns its records or refuses."""
+    """Ask the members in `names`, with the timeouts of `fan_out`. Raises `CallFailed` if no member
+    returns its records or refuses."""
     connection = cluster.pk, cluster.changed_at, cluster.user_name
     with _lock:
         if _refused_until.get(connection, 0.0) > time.monotonic():
             return AuthorLookup(is_refused=True)
-    client = clients.of(cluster)
+    inquiry = AuthorInquiry(clients.of(cluster), names, seconds, others_seconds)
     lookup = AuthorLookup()
-
-    def ask(request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
-        answers = fan_out(
-            client, endpoints, lambda stubs: stubs.changes.Authors, request, seconds, others_seconds
-        )
-        for answer in answers:
-            if answer.failure and answer.failure.code not in REFUSALS:
-                lookup.unanswered.add(str(answer.endpoint))
-            elif answer.failure and answer.failure.code is Code.UNIMPLEMENTED:
-                lookup.etcd_members.add(str(answer.endpoint))
-        return answers
-
     try:
-        for revision, author in read_authors(ask, revisions).items():
+        for revision, author in read_authors(inquiry.ask, revisions).items():
             lookup.authors[revision] = RecordedAuthor.of(author)
     except CallFailed as error:
         if error.code not in REFUSALS:
             raise
         lookup.is_refused = True
-        if not lookup.unanswered:
+        if all(failure.code in REFUSALS for failure in inquiry.failures.values()):
             with _lock:
                 _refused_until[connection] = time.monotonic() + RETRY_SECONDS
+    lookup.unanswered = set(inquiry.unanswered)
+    lookup.etcd_members = set(inquiry.etcd_members)
     return lookup

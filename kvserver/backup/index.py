@@ -52,6 +52,8 @@ class Authors:
     answered: frozenset[str] = frozenset()
     unanswered: frozenset[str] = frozenset()
     etcd_members: frozenset[str] = frozenset()
+    applied: Mapping[str, int] = field(default_factory=dict)
+    """The revision that each responding member had before it was asked."""
 
 
 class Coverage(NamedTuple):

@@ -29,8 +29,8 @@ class Indexer:
     """Indexes one series while it is recorded, and what the earlier series of its period have left,
     as after a crash. It runs on the runner's event loop, and its failures never affect the backup.
 
-    An object doesn't wait for a member that is down, because the other members may be lost too. It
-    is stored again when that member answers.
+    An object doesn't wait for a member that is down or lags, because the other members may be lost
+    too. It is stored again when that member has its revisions, and answers.
 
     `head` returns the series' stored head. `is_same_cluster` checks that the series goes on."""
 
@@ -129,9 +129,11 @@ class Indexer:
         """Add the records of the members that answer again, oldest object first."""
         if not self._incomplete:
             return
-        probe = await in_thread(self._source.authors, range(self._indexed, self._indexed + 1))
+        # Ask for the first revision, because a slow member may never have the newest one.
+        probe = await in_thread(self._source.authors, range(1, 2))
         for file, members in list(self._incomplete.items()):
-            if members & probe.answered and self._source.clock.monotonic() < due:
+            is_ready = any(probe.applied[name] >= file.last for name in members & probe.answered)
+            if is_ready and self._source.clock.monotonic() < due:
                 try:
                     content = await in_thread(index.read, self._target, file)
                 except Damaged:  # it has expired

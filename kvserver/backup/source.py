@@ -18,10 +18,10 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
-from kvserver.admin.fan_out import EndpointResult, fan_out
-from kvserver.admin.history.changes_service import read_authors
+from kvserver.admin.fan_out import fan_out
+from kvserver.admin.history.changes_service import AuthorInquiry, read_authors
 from kvserver.backup import format, users
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import StoredSnapshot
@@ -31,6 +31,7 @@ from kvserver.backup.threads import in_thread
 from kvserver.client import CallFailed, Client, Compacted
 from kvserver.client.config import Endpoint
 from kvserver.client.key_ranges import FROM_NUL
+from kvserver.client.member_urls import cluster_endpoints
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.watch_stream import (
     FIRST_CHOSEN_ID,
@@ -38,9 +39,9 @@ from kvserver.client.watch_stream import (
     cancellation_error,
     refuse_proxy,
 )
-from kvserver.errors import BackupError, Code
+from kvserver.errors import BackupError
 from kvserver.platform.clock import Clock, SystemClock
-from kvserver.proto import changes_pb2, kv_pb2, rpc_pb2
+from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
@@ -57,6 +58,11 @@ first chunk, because Keydeck first reads its whole database."""
 HASH_SECONDS = 120.0
 STATUS_SECONDS = 2.0
 AUTHORS_SECONDS = 10.0
+
+
+class _Responder(NamedTuple):
+    endpoint: Endpoint
+    revision: int
 
 
 class Source:
@@ -85,37 +91,20 @@ class Source:
 
     def authors(self, revisions: range) -> Authors:
         """Ask all members who wrote `revisions`. Only the member that received a write knows the
-        client's address."""
-        names, endpoints = self._responding_members()
-        failed: set[str] = set()
-        etcd_members: set[str] = set()
-
-        def ask(request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
-            results = fan_out(
-                self._client,
-                endpoints.values(),
-                lambda stubs: stubs.changes.Authors,
-                request,
-                AUTHORS_SECONDS,
-            )
-            for name, result in zip(endpoints, results, strict=True):
-                if result.failure:
-                    is_etcd = result.failure.code is Code.UNIMPLEMENTED
-                    (etcd_members if is_etcd else failed).add(name)
-            return results
-
+        client's address. A member that hasn't applied all of them yet counts as unanswered."""
+        voters, responding = self._responding_members()
+        names = {member.endpoint: name for name, member in responding.items()}
+        inquiry = AuthorInquiry(self._client, names, AUTHORS_SECONDS)
         found = {}
-        with suppress(CallFailed):  # `ask` has noted the reason
-            found = read_authors(ask, revisions)
-        answered = frozenset(endpoints.keys() - failed)
-        return Authors(found, answered, frozenset(names - answered), frozenset(etcd_members))
+        with suppress(CallFailed):  # `inquiry` has noted the reason
+            found = read_authors(inquiry.ask, revisions)
+        applied = {name: member.revision for name, member in responding.items()}
+        lagging = {name for name in applied if applied[name] < revisions[-1]} - inquiry.etcd_members
+        answered = frozenset(applied.keys() - lagging - inquiry.unanswered)
+        return Authors(found, answered, voters - answered, inquiry.etcd_members, applied)
 
-    def _responding_members(self) -> tuple[set[str], dict[str, Endpoint]]:
-        """Return the names of the voters, and an endpoint for each that responds.
-
-        An advertised URL such as localhost:2379 may lead to another cluster. So a response must
-        have this cluster's ID, and the URL of a single member isn't used: with default flags, all
-        such clusters have the same ID."""
+    def _responding_members(self) -> tuple[frozenset[str], dict[str, _Responder]]:
+        """Return the names of the voters, and the endpoint and revision of each that responds."""
         client = self._client
         listed = client.list_members(serializable=True)
         names = {
@@ -123,25 +112,17 @@ class Source:
             for member in listed.members
             if not member.isLearner
         }
-        endpoints = list(client.config.endpoints)
-        needs_tls = all(endpoint.is_tls for endpoint in endpoints)  # the calls carry a token
-        if len(listed.members) > 1:
-            for url in (url for member in listed.members for url in member.clientURLs):
-                with suppress(ValueError):
-                    if (endpoint := Endpoint.parse(url)).is_tls or not needs_tls:
-                        endpoints.append(endpoint)
-        request = rpc_pb2.StatusRequest()
         results = fan_out(
             client,
-            dict.fromkeys(endpoints),
+            cluster_endpoints(client.config.endpoints, listed.members),
             lambda stubs: stubs.maintenance.Status,
-            request,
+            rpc_pb2.StatusRequest(),
             STATUS_SECONDS,
         )
         headers = {one.endpoint: one.response.header for one in results if one.response}
         # Advertised URLs come last and win, because a configured endpoint may be a load balancer.
-        return set(names.values()), {
-            names[header.member_id]: endpoint
+        return frozenset(names.values()), {
+            names[header.member_id]: _Responder(endpoint, header.revision)
             for endpoint, header in headers.items()
             if header.cluster_id == listed.header.cluster_id and header.member_id in names
         }

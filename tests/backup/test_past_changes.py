@@ -7,12 +7,13 @@ import random
 import shutil
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from kvserver.backup import open_target
+from kvserver.backup import Source, open_target
 from kvserver.client import Client, Delete, Put
 from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
 from tests.support.members.clusters import cluster_of, running_cluster
@@ -292,6 +293,41 @@ def test_address_is_added_when_the_member_that_received_the_write_returns(
                     follower.process.start()
                 wait_until(lambda: logged(url)[1]["address"], SECONDS_MAX, "the address is added")
     assert "No client" not in done("log", f"--backup={url}").err
+
+
+def test_member_that_lacks_a_revision_has_not_answered(client: Client, server) -> None:
+    revision = client.put("k", "v").header.revision
+    assert not Source(client).authors(range(revision, revision + 1)).unanswered
+    assert Source(client).authors(range(revision, revision + 2)).unanswered == {server.name}
+
+
+class OneRevisionBehind(Source):
+    """A member that always seems to lack the newest revision, as if it had a slow disk."""
+
+    def _responding_members(self):
+        voters, responding = super()._responding_members()
+        return voters, {
+            name: member._replace(revision=member.revision - 1)
+            for name, member in responding.items()
+        }
+
+    def authors(self, revisions: range):
+        found = super().authors(revisions)
+        applied = min(found.applied.values())
+        records = {number: one for number, one in found.by_revision.items() if number <= applied}
+        return replace(found, by_revision=records)
+
+
+@pytest.mark.integration
+def test_member_that_always_lags_is_asked_again(client: Client, server, url: str) -> None:
+    def is_unanswered() -> bool:
+        return f"{server.name} didn't answer" in call("blame", "k", f"--backup={url}").err
+
+    with backing_up(OneRevisionBehind(client), open_target(url), index_seconds=0.2):
+        client.put("k", "v")
+        wait_until(is_unanswered, SECONDS_MAX, "the change is indexed")
+        client.put("later", "v")
+        wait_until(lambda: logged(url)[-1]["address"], SECONDS_MAX, "the address is added")
 
 
 @pytest.mark.integration

@@ -9,10 +9,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from kvserver.admin.fan_out import EndpointResult
+from kvserver.admin.fan_out import EndpointResult, fan_out
+from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.errors import Code
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import changes_pb2
@@ -58,6 +60,38 @@ class AdjacentChanges(NamedTuple):
 
 AskMembers = Callable[[changes_pb2.AuthorsRequest], Iterable[EndpointResult]]
 """Sends a request to each member."""
+
+
+@dataclass(slots=True)
+class AuthorInquiry:
+    """Asks several members for their records, and notes which of them gave none. `names` has the
+    name of the member at each endpoint. The timeouts are those of `fan_out`."""
+
+    client: Client
+    names: Mapping[Endpoint, str]
+    seconds: float
+    others_seconds: float | None = None
+    failures: dict[str, CallFailed] = field(default_factory=dict)
+    """The first failure of each member, by name."""
+
+    def ask(self, request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
+        """The `AskMembers` for `read_authors` and `find_revision`."""
+        timeouts = self.seconds, self.others_seconds
+        results = fan_out(self.client, self.names, lambda s: s.changes.Authors, request, *timeouts)
+        for result in results:
+            if result.failure:
+                self.failures.setdefault(self.names[result.endpoint], result.failure)
+        return results
+
+    @property
+    def etcd_members(self) -> frozenset[str]:
+        failures = self.failures.items()
+        return frozenset(name for name, failure in failures if failure.code is Code.UNIMPLEMENTED)
+
+    @property
+    def unanswered(self) -> frozenset[str]:
+        """The members that may have records, but didn't return them."""
+        return frozenset(self.failures) - self.etcd_members
 
 
 def read_authors(

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
-from kvserver.admin.fan_out import EndpointResult
 from kvserver.admin.history.changes_service import (
     AdjacentChanges,
     AskMembers,
+    AuthorInquiry,
     find_revision,
     read_authors,
 )
-from kvserver.client import CallFailed, Endpoint
+from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import BadTime, format_time, parse_time
@@ -46,28 +46,23 @@ def authors_of(members: Connection, revisions: Iterable[int]) -> Mapping[int, ch
 
 @contextmanager
 def _author_requests(members: Connection) -> Iterator[AskMembers]:
-    reported: set[Endpoint] = set()
-
-    def ask(request: changes_pb2.AuthorsRequest) -> list[EndpointResult]:
-        results = members.fan_out(lambda stubs: stubs.changes.Authors, request)
-        for result in results:
-            failure = result.failure
-            if failure and failure.code in LOOKUP_FAILURES and result.endpoint not in reported:
-                reported.add(result.endpoint)
-                _print_note(
-                    f"Warning: {result.endpoint} didn't return its authors ({failure.reason}); "
-                    "the result may be incomplete"
-                )
-        return results
-
+    names = {endpoint: str(endpoint) for endpoint in members.client.config.endpoints}
+    inquiry = AuthorInquiry(members.client, names, members.timeout_seconds)
     try:
-        yield ask
+        yield inquiry.ask
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             raise CommandFailed(NOT_RECORDED) from None
         if error.code is Code.PERMISSION_DENIED:
             raise CommandFailed(AUTHORS_DENIED) from None
         raise
+    finally:
+        for name, failure in inquiry.failures.items():
+            if failure.code in LOOKUP_FAILURES:
+                _print_note(
+                    f"Warning: {name} didn't return its authors ({failure.reason}); "
+                    "the result may be incomplete"
+                )
 
 
 def revision_at(settings: CtlSettings, at: str, revision: int) -> int:

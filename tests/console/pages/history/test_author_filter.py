@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from console.cluster_api import authors
 from console.domain.byte_text import show
 from console.encryption import encrypt
 from console.models import Cluster
@@ -71,7 +70,7 @@ def test_filter_fails_if_no_member_answers_one_call(
             return [replace(result, response=None, failure=failure) for result in results]
         return results
 
-    monkeypatch.setattr(authors, "fan_out", failing)
+    monkeypatch.setattr(changes_service, "fan_out", failing)
     response = filtered(as_viewer, page, prefix, ADDRESS)
     assert response.status_code >= 500 and "reading the author log failed" in response.text
     assert filtered(as_viewer, page, prefix, "").status_code == 200
