@@ -33,7 +33,7 @@ from kvserver.storage.backend.environment import discard
 from kvserver.storage.backend.file_lock import read_lock
 from kvserver.storage.backend.intact_rows import IntactRows, UndamagedRows, read_intact_rows
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
+from kvserver.storage.backend.tables import CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
 from kvserver.storage.bbolt.bump import ClockBump
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.restore import random_token, refuse_used_target
@@ -49,6 +49,12 @@ from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
 from kvserver.tools.kvutl.intact_log import IntactLog, read_intact_log
 from kvserver.tools.kvutl.options import path_argument, utl_command
 from kvserver.tools.kvutl.owner import restore_as_owner
+from kvserver.tools.kvutl.salvage_auth import (
+    MAYBE_ENABLED,
+    enable_if_root_exists,
+    enable_if_setting_is_lost,
+    restore_root,
+)
 from kvserver.tools.kvutl.snapshot import new_cluster
 
 SET_ASIDE_GUIDE = "damage#recover-data-from-before-a-repair"
@@ -154,15 +160,29 @@ def temporary_copy(data: IntactData) -> Iterator[DatabaseCopy]:
         finally:
             discard(path)
         with closing(backend):
-            if data.rows:
-                _copy_rows(data.rows, backend)
-            replay = Replay(backend)
-            replay.apply(data.log.entries)
+            replay, auth_losses = _fill(backend, data)
         losses = list(_lost_rows(data.rows)) if isinstance(data.rows, IntactRows) else []
+        losses += auth_losses
         losses += _lost_writes(data.log, replay)
         revision = replay.state.store.revision
         del replay  # frees the index of the keys
         yield DatabaseCopy(f"/dev/fd/{descriptor}", revision, losses)
+
+
+def _fill(backend: Backend, data: IntactData) -> tuple[Replay, list[str]]:
+    """Copy the rows and apply the log. Return the result, and messages about authentication."""
+    if data.rows:
+        _copy_rows(data.rows, backend)
+    is_assumed = isinstance(data.rows, IntactRows) and enable_if_setting_is_lost(data.rows, backend)
+    replay = Replay(backend)
+    replay.apply(data.log.entries)
+    auth = replay.state.auth
+    if data.rows is None and data.log.problem:
+        is_assumed = enable_if_root_exists(auth)
+    losses = [MAYBE_ENABLED] if is_assumed and auth.is_enabled else []
+    losses += restore_root(auth)
+    Importer(backend).flush()
+    return replay, losses
 
 
 def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None:
@@ -221,8 +241,6 @@ def _lost_rows(rows: IntactRows) -> Iterator[str]:
             yield f"The table {table} has lost {written - intact} of {written} rows"
         else:
             yield f"The table {table} has outdated rows"
-        if table == AUTH:
-            yield "Authentication may be disabled: check it before clients can connect"
     for before, after, count in rows.gaps():
         first = f"revision {main_of(before)}" if before else "the start"
         last = f"revision {main_of(after)}" if after else "the end"
