@@ -20,6 +20,7 @@ from console.cluster_api.reader import READ_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, Permission
 from console.models import Cluster
+from kvserver.admin.access import deleted_users
 from kvserver.admin.auth_status import auth_status
 from kvserver.client import Client
 from kvserver.proto import auth_pb2, rpc_pb2
@@ -144,7 +145,7 @@ def add_user(writer: Writer, name: str, password: str | None) -> None:
 
 
 def delete_user(writer: Writer, name: str) -> None:
-    _change(writer, lambda client: client.delete_user(name))
+    _change(writer, lambda client: deleted_users.delete_user(client, name))
 
 
 def change_password(writer: Writer, name: str, password: str) -> None:

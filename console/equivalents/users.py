@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from console.domain.users.directory import Permission
+from console.domain.users.directory import ROOT, Permission
 from console.domain.users.shapes import shape_of
 from console.equivalents.command import Command
 from console.equivalents.etcdctl import Etcdctl, Flag, Unquoted
+from kvserver.admin.access.deleted_users import mark_of
 from kvserver.client.key_ranges import FROM_NUL
 
 
@@ -16,6 +17,11 @@ def add_user(ctl: Etcdctl, name: str, *, has_password: bool) -> Command:
         # Without this flag, etcdctl parses a name with a colon as name:password.
         return ctl.line("user add", name, new_user_password=Unquoted('"${PASSWORD:?}"'))
     return ctl.line("user add", name)
+
+
+def delete_user(ctl: Etcdctl, name: str) -> str:
+    delete = ctl.line("user delete", name)
+    return delete if name == ROOT else f"{ctl.line('role add', mark_of(name))}\n{delete}"
 
 
 def change_password(ctl: Etcdctl, name: str) -> Command:

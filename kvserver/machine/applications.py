@@ -1,7 +1,8 @@
 """`keydeck certificate`: gives an application a user, a role and the files to connect with.
 
 A certificate that names a user can't be revoked: it works whenever a user has that name. So the
-command also creates a role with the name. It outlasts a deleted user, and marks the name as used.
+command also creates a role with the name. It outlasts a deleted user, and shows that the name was
+used, even if the deletion left no mark (admin/access/deleted_users.py).
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from kvserver.admin.access import logins
+from kvserver.admin.access import commands, logins
+from kvserver.admin.access.deleted_users import mark_of
 from kvserver.client import Client
 from kvserver.client.key_ranges import bounds
 from kvserver.machine import checks
@@ -104,12 +106,18 @@ def _check_arguments(app: Application) -> None:
 
 def _check_new_user(client: Client, app: Application) -> None:
     name = app.name
-    if name in client.list_roles().roles:
+    roles = client.list_roles().roles
+    command = commands.add_user(name, has_password=app.uses_password)
+    advice = (
+        "its old certificates would work again: choose another name. To use this name anyway, "
+        f"first run `{command}`"
+    )
+    if mark_of(name) in roles:
+        raise CommandFailed(f"the user {name} was deleted, and {advice}")
+    if name in roles:
         raise CommandFailed(
             f"there is no user {name}, but there is {_role_text(client, name)}. If the user was "
-            "deleted, its old certificates would work again: choose another name. To use this "
-            f"name anyway, first run `kvctl user add {name}"
-            f"{'' if app.uses_password else ' --no-password'}`"
+            f"deleted, {advice}"
         )
     if not (app.prefixes or app.is_root):
         raise CommandFailed(f"there is no user {name}. To create it, add --prefix /{name}/")

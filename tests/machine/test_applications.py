@@ -10,6 +10,7 @@ import pytest
 import requests
 from cryptography import x509
 
+from kvserver.admin.access import deleted_users
 from kvserver.admin.health.doctor_checks import examine
 from kvserver.client import CallFailed, Client, Denied
 from kvserver.machine.addresses import client_urls
@@ -131,6 +132,16 @@ def test_name_of_a_deleted_user_without_a_prefix_is_refused_too(member) -> None:
         for name in ("imported", "kube"):
             client.delete_user(name)
             member.refuses(f"certificate {name} --root -o new", "would work again")
+
+
+def test_marked_name_is_refused_until_the_user_is_added_on_purpose(member) -> None:
+    with member.client() as client:
+        client.add_user("shop", None)
+        deleted_users.delete_user(client, "shop")
+        member.refuses(SHOP, "the user shop was deleted")
+        client.add_user("shop", None)
+    member.keydeck(SHOP)
+    put_as(member, "shop")
 
 
 def test_secrets_in_the_directory_are_never_adopted(member) -> None:

@@ -17,6 +17,7 @@ from console.domain.users.directory import (
     readable,
 )
 from console.domain.users.shapes import shape_of
+from kvserver.admin.access.deleted_users import is_mark
 from kvserver.client.key_ranges import prefix_end
 
 SEPARATORS = b"/:.-_|#"
@@ -145,6 +146,8 @@ def _overlap_partly(first: Permission, second: Permission) -> bool:
 def _role_findings(directory: Directory) -> Iterator[Finding]:
     for role in directory.roles:
         name = show(role.name.encode())
+        if is_mark(role.name) and not role.permissions:
+            continue  # it must stay, although it is empty and unused
         if role.is_root:
             if role.permissions:
                 what = "The root role has full access, so its permissions have no effect."

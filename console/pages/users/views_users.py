@@ -37,6 +37,7 @@ from console.web.confirmation import confirmation_error
 from console.web.errors import AlreadyDone
 from console.web.forms import Form
 from console.web.pager import paginate
+from kvserver.admin.access.deleted_users import is_mark, mark_of
 
 PAGE_USERS = 50
 RANGES_COUNTED = 8
@@ -118,7 +119,11 @@ def _grantable_roles(request: ConsoleRequest, user: EtcdUser) -> list[str]:
         names = auth.role_names(request.reader)
     except Denied:
         return []
-    return [name for name in dict.fromkeys([*names, ROOT]) if name not in user.roles]
+    return [
+        name
+        for name in dict.fromkeys([*names, ROOT])
+        if name not in user.roles and not is_mark(name)
+    ]
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True, changes_users=True)
@@ -149,10 +154,14 @@ def delete_user(request: WriteRequest) -> HttpResponse:
         request,
         USER,
         name,
-        command=ctl(request).line("user delete", name),
+        command=commands.delete_user(ctl(request), name),
         detail=f"held {', '.join(etcd_user.roles) or 'no role'}",
         carry_out=carry_out,
-        extra_context=lambda: {"etcd_user": etcd_user, **review.last_use_context(request, name)},
+        extra_context=lambda: {
+            "etcd_user": etcd_user,
+            "mark": "" if name == ROOT else mark_of(name),
+            **review.last_use_context(request, name),
+        },
     )
 
 

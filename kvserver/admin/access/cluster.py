@@ -19,16 +19,18 @@ PAUSE_SECONDS = 1.0
 def read_directory(client: Client) -> Directory:
     """Read all users and roles, with one call for each. Raises `CallFailed`."""
     roles = {
-        name: tuple(map(_permission_of, client.get_role(name).perm))
+        name: tuple(_permissions_of(client.get_role(name).perm))
         for name in client.list_roles().roles
     }
     users = {name: frozenset(client.get_user(name).roles) for name in client.list_users().users}
     return Directory(roles, users)
 
 
-def _permission_of(stored: auth_pb2.Permission) -> Permission:
-    kind = auth_pb2.Permission.Type.Name(stored.permType).lower()
-    return Permission(stored.key, stored.range_end, kind)
+def _permissions_of(stored: Iterable[auth_pb2.Permission]) -> Iterator[Permission]:
+    types = auth_pb2.Permission.Type
+    for one in stored:
+        if one.permType in types.values():  # servers store any number, and ignore the others
+            yield Permission(one.key, one.range_end, types.Name(one.permType).lower())
 
 
 def paced(

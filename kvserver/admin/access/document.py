@@ -7,7 +7,8 @@
       checkout: [shop]
     without_password: [checkout]
 
-An export never has `without_password`, because etcd's API doesn't list that option of a user."""
+An export never has `without_password`, because etcd's API doesn't list that option of a user. It
+also omits permissions without effect, so that every export is valid for every cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +34,11 @@ def document_of(directory: Directory) -> dict[str, Any]:
     """Return the sorted document, which has the words of `kvctl role grant-permission`."""
     return {
         "roles": {
-            name: [_fields_of(one, name) for one in sorted(permissions, key=_export_order)]
+            name: [
+                _fields_of(one)
+                for one in sorted(permissions, key=_export_order)
+                if _has_effect(one, name)
+            ]
             for name, permissions in sorted(directory.roles.items())
         },
         "users": {name: sorted(roles) for name, roles in sorted(directory.users.items())},
@@ -58,14 +63,18 @@ def _export_order(permission: Permission) -> tuple[bytes, bytes, int]:
     return *permission.bounds, KINDS.index(permission.kind)
 
 
-def _fields_of(permission: Permission, role: str) -> dict[str, str]:
+def _has_effect(permission: Permission, role: str) -> bool:
+    if role == ROOT:  # newer servers describe its access with an empty key
+        return permission in (FULL_ACCESS, FULL_ACCESS._replace(key=b""))
+    return not permission.allows_nothing
+
+
+def _fields_of(permission: Permission) -> dict[str, str]:
     key, end = permission.bounds
     if not end:
         keys = {"key": key}
     elif end == FROM_NUL:
-        # Servers describe root's access with an empty key. In other roles, it allows nothing.
-        is_everything = key == FROM_NUL or (not key and role == ROOT)
-        keys = {"prefix": b""} if is_everything else {"from_key": key}
+        keys = {"prefix": b""} if key in (b"", FROM_NUL) else {"from_key": key}
     elif end == prefix_end(key):
         keys = {"prefix": key}
     else:

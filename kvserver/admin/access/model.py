@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
+from kvserver.client.key_ranges import KeyRange
+
 ROOT = "root"
 """The name of the role that may do everything, and of the user that must have it."""
 KINDS = ("read", "write", "readwrite")
@@ -27,6 +29,11 @@ class Permission(NamedTuple):
     def bounds(self) -> tuple[bytes, bytes]:
         return self.key, self.range_end
 
+    @property
+    def allows_nothing(self) -> bool:
+        """Whether the range has no keys. Only old etcd releases can grant such a permission."""
+        return KeyRange.of(*self.bounds).is_empty
+
 
 @dataclass(frozen=True, slots=True)
 class Directory:
@@ -40,9 +47,9 @@ class Directory:
 class Action(Enum):
     """The kinds of steps, in the preferred order.
 
-    Users are added before roles. Otherwise an interrupted import could leave a role without the
-    user of the same name, which is how a deleted user is recognized. RESERVE_NAME adds that role
-    for a user that is about to be deleted."""
+    RESERVE_NAME adds the mark of a user that is about to be deleted (deleted_users.py). Users are
+    added before roles. Otherwise an interrupted import could leave an empty role without the user
+    of the same name, which also counts as a mark."""
 
     RESERVE_NAME = auto()
     DELETE_USER = auto()

@@ -19,6 +19,7 @@ from heapq import heappop, heappush
 from itertools import chain
 from operator import or_
 
+from kvserver.admin.access.deleted_users import mark_of
 from kvserver.admin.access.model import ROOT, Action, Directory, Permission, Refused, Step
 from kvserver.client.key_ranges import KeyRange
 
@@ -78,9 +79,10 @@ def _differences(current: Directory, target: Directory) -> Iterator[Step]:
         held = current.users.get(user, frozenset())
         yield from (Step(Action.GRANT_ROLE, user, role) for role in sorted(wanted - held))
         yield from (Step(Action.REVOKE_ROLE, user, role) for role in sorted(held - wanted))
+    marks = set(map(mark_of, deleted))
     for role, permissions in sorted(target.roles.items()):
         if role not in current.roles:
-            yield Step(Action.RESERVE_NAME if role in deleted else Action.ADD_ROLE, role=role)
+            yield Step(Action.RESERVE_NAME if role in marks else Action.ADD_ROLE, role=role)
         yield from _permission_differences(role, current.roles.get(role, ()), permissions)
 
 

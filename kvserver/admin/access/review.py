@@ -8,7 +8,12 @@ from kvserver.admin.access.document import AccessFile
 from kvserver.admin.access.logins import has_password, is_auth_enabled
 from kvserver.admin.access.model import Directory, Refused, Step
 from kvserver.admin.access.plan import differences, plan, revokes_reading
-from kvserver.admin.access.target import password_problem, problems_of, target_of
+from kvserver.admin.access.target import (
+    password_problem,
+    problems_of,
+    target_of,
+    users_named_like_roles,
+)
 from kvserver.client import Client
 
 
@@ -22,6 +27,8 @@ class Review:
     has_unchecked_passwords: bool
     """Whether an existing user in `without_password` may have a password."""
     revokes_reading: bool
+    may_use_jwts: bool
+    users_named_like_roles: list[str]
 
     @property
     def is_drift(self) -> bool:
@@ -51,4 +58,12 @@ def review_file(client: Client, current: Directory, file: AccessFile, *, prunes:
         is_auth_enabled=is_enabled,
         has_unchecked_passwords=bool(existing) and not is_enabled,
         revokes_reading=revokes_reading(current, target),
+        may_use_jwts=is_enabled and not _has_simple_token(client),
+        users_named_like_roles=users_named_like_roles(current, target),
     )
+
+
+def _has_simple_token(client: Client) -> bool:
+    """Whether the cluster has issued a simple token, which has one dot; a JWT has two. A client
+    with only a certificate has no token, and no call reports the cluster's kind of tokens."""
+    return dict(client.transport.metadata()).get("token", "").count(".") == 1

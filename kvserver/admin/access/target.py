@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Container
 
+from kvserver.admin.access import commands
+from kvserver.admin.access.deleted_users import mark_of
 from kvserver.admin.access.model import ROOT, Directory
 
 
 def target_of(current: Directory, listed: Directory, *, prunes: bool) -> Directory:
     """Return `current` with the users and roles that a file has `listed`.
 
-    Pruning deletes the other users except root. It leaves a role with the name of each, and only
-    empties the other roles, because a role is all that shows that a certificate may have its name.
-    """
-    roles = {name: () if prunes else held for name, held in current.roles.items()}
-    roles |= listed.roles
+    Pruning deletes the other users except root, and adds their marks. It only empties the other
+    roles, because a role may be all that shows that a certificate has its name. Permissions that
+    allow nothing stay, because a file can't list them."""
+    roles = {**current.roles, **listed.roles}
+    for name, held in current.roles.items():
+        if prunes or name in listed.roles:
+            unlistable = [one for one in held if one.allows_nothing]
+            roles[name] = (*listed.roles.get(name, ()), *unlistable)
     if ROOT in roles:  # its permissions have no effect
         roles[ROOT] = current.roles.get(ROOT, ())
     users = {name: held for name, held in current.users.items() if not prunes or name == ROOT}
     users |= listed.users
     for name in current.users.keys() - users.keys():
-        roles.setdefault(name, ())
+        roles.setdefault(mark_of(name), ())
     return Directory(roles, users)
 
 
@@ -43,6 +47,13 @@ def problems_of(
     return list(filter(None, problems))
 
 
+def users_named_like_roles(current: Directory, target: Directory) -> list[str]:
+    """Return the users that an import may add, although a role has their name. Such a user may have
+    been deleted without a mark."""
+    named = (target.users.keys() - current.users.keys()) & current.roles.keys()
+    return sorted(user for user in named if not _problem_of_adding(user, current, ()))
+
+
 def password_problem(user: str) -> str:
     """Return the refusal for a user that is listed in `without_password`, but has a password."""
     text = (
@@ -51,37 +62,40 @@ def password_problem(user: str) -> str:
     )
     if user == ROOT:  # it can't be deleted
         return text
-    name = shlex.quote(user)
+    delete = commands.kvctl("user delete", user)
+    add = commands.add_user(user, has_password=False)
     return (
-        f"{text}, or first run `kvctl user delete {name}` and `kvctl user add {name} "
-        "--no-password`. The user then has no access until you import the file"
+        f"{text}, or first run `{delete}` and `{add}`. The user then has no access until you "
+        "import the file"
     )
 
 
 def _problem_of_adding(user: str, current: Directory, without_password: Container[str]) -> str:
-    command = f"kvctl user add {shlex.quote(user)}"
-    if user in without_password:
-        command += " --no-password"
+    command = commands.add_user(user, has_password=user not in without_password)
     if user == ROOT:
         return (
             "an import doesn't create the user root, because an unknown password would lock you "
             f"out. First run `{command}`"
         )
-    if user in current.roles:
-        return (
-            f"there is a role {user!r}, but no user with that name. If that user was deleted, "
-            "creating it would make its old certificates work again. Choose another name, or first "
-            f"run `{command}`"
-        )
-    return ""
+    if mark_of(user) in current.roles:
+        cause = f"the user {user!r} was deleted"
+    elif current.roles.get(user) == ():  # the mark of Keydeck 0.3.0 and `keydeck certificate`
+        cause = f"the empty role {user!r} suggests that a user with that name was deleted"
+    else:
+        return ""
+    return (
+        f"{cause}, and creating it again would make its old certificates work again. Remove the "
+        f"user from the file, or choose another name. To create it anyway, first run `{command}`"
+    )
 
 
 def _lost_root_problem(user: str, *, is_listed: bool) -> str:
     if user == ROOT:
         return "the user root must keep the role root. Add the role to the user in the file"
     difference = "the file doesn't grant it" if is_listed else "isn't in the file"
+    command = commands.kvctl("user revoke-role", user, ROOT)
     return (
         f"the user {user!r} has the role root, but {difference}. If the user shouldn't be an "
-        f"administrator, first run `kvctl user revoke-role {shlex.quote(user)} root`. If you, a "
-        "backup or the console need the user, list it with that role"
+        f"administrator, first run `{command}`. If you, a backup or the console need the user, "
+        "list it with that role"
     )

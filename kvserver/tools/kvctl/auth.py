@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import click
 
+from kvserver.admin.access import commands, deleted_users
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import auth_pb2
@@ -149,11 +149,18 @@ def _read_new_password(name: str, *, is_interactive: bool) -> str:
     return first
 
 
-@user.command("delete", arguments="<name>", help="Delete a user.")
+@user.command(
+    "delete",
+    arguments="<name>",
+    help=f"Delete a user, and add the empty role {deleted_users.MARK_PREFIX}NAME, which keeps "
+    "`auth import` from creating the user again.",
+)
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "user delete command requires user name as its argument")
     success_message = f"User {arguments[0]} deleted"
-    _change_and_print(settings, lambda client: client.delete_user(arguments[0]), success_message)
+    _change_and_print(
+        settings, lambda client: deleted_users.delete_user(client, arguments[0]), success_message
+    )
 
 
 @user.command("get", arguments="<name>", help="Print the roles of a user.")
@@ -321,10 +328,8 @@ def _allows_more(held: Sequence[auth_pb2.Permission], kind: str, key: bytes, end
 
 
 def _older_permission_message(name: str, kind: str, keys: list[str], options: list[str]) -> str:
-    if any(argument.startswith("-") for argument in (name, *keys)):
-        options = [*options, "--"]
-    revoke = shlex.join(["kvctl", "role", "revoke-permission", *options, name, *keys])
-    grant = shlex.join(["kvctl", "role", "grant-permission", *options, name, kind, *keys])
+    revoke = commands.kvctl("role revoke-permission", name, *keys, options=options)
+    grant = commands.kvctl("role grant-permission", name, kind, *keys, options=options)
     return (
         f"role {name} can still do more than {kind.lower()} on this range, because the grant "
         "didn't replace its older permission. To correct that, run these commands with the same "

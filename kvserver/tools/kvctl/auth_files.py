@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Container, Iterator, Sequence
 from functools import cache
 
+from kvserver.admin.access import commands
 from kvserver.admin.access.cluster import apply_step, paced, read_directory
 from kvserver.admin.access.document import document_of, read_access_file, yaml_of
 from kvserver.admin.access.model import Action, Directory, Step
 from kvserver.admin.access.review import Review, review_file
 from kvserver.admin.deletion_guard import objection
 from kvserver.client import CallFailed, Client
+from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
 from kvserver.proto import clients_pb2
 from kvserver.tools.cli.arguments import (
@@ -70,7 +71,8 @@ SIGNS = {
 @ctl_command(
     "export",
     arguments=" ",
-    help="Print all users, roles and permissions as sorted YAML, without passwords.",
+    help="Print all users, roles and permissions as sorted YAML, without passwords. Permissions "
+    "that have no effect are omitted.",
 )
 def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 0, "auth export command does not accept any arguments")
@@ -132,8 +134,22 @@ def _warnings(members: Callable[[], Connection], review: Review) -> Iterator[str
         yield DISABLED_WARNING
     if review.has_unchecked_passwords:
         yield PASSWORDS_WARNING
+    for user in review.users_named_like_roles:
+        yield (
+            f"! The new user {user!r} has the name of an existing role. If a user with that name "
+            "was deleted before, its old certificates will work again."
+        )
+    for step in review.steps:
+        if step.action is Action.GRANT_PERMISSION and step.permission:
+            key, end = step.permission.bounds
+            if key.endswith(b"*") and end == prefix_end(key):
+                yield (
+                    f"! The role {step.role!r} gets only the keys {range_text(key, end)}, because "
+                    "* isn't a wildcard. To grant all keys with the prefix, remove the *."
+                )
     if review.affects_clients:
-        yield JWT_WARNING
+        if review.may_use_jwts:
+            yield JWT_WARNING
         if review.revokes_reading and _any_runs_etcd(members()):
             yield WATCHES_WARNING
 
@@ -165,7 +181,7 @@ def _preview(
         elif step.user:
             text = f"user {step.user}{notes.get(step.user, '')}"
         elif step.action is Action.RESERVE_NAME:
-            text = f"role {step.role} (marks the deleted user's name as used)"
+            text = f"role {step.role} (keeps imports from creating the user again)"
         else:
             text = f"role {step.role}"
         yield f"{SIGNS.get(step.action, '+')} {one_line(text)}"
@@ -206,7 +222,7 @@ def _write(
     finally:  # a repeated import wouldn't know that these users are new
         for user in _users([*steps[:done], *uncertain], Action.ADD_USER):
             if user not in without_password:
-                print(one_line(f"Set a password with: kvctl user passwd {shlex.quote(user)}"))
+                print(one_line(f"Set a password with: {commands.kvctl('user passwd', user)}"))
 
 
 def _stopped(steps: Sequence[Step], done: int, reason: str, status: int) -> CommandFailed:

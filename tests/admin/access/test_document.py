@@ -82,8 +82,7 @@ def test_random_export_is_read_back_unchanged():
 
 def test_ignored_permission_of_an_old_etcd_does_not_become_access_to_all_keys():
     exported = yaml_of(Directory({"old": (Permission(b"", b"\0", "read"),)}, {}))
-    with pytest.raises(KeyFileError, match="line 4: from_key must not be empty"):
-        read(exported)
+    assert read(exported).directory.roles == {"old": ()}
 
 
 @pytest.mark.parametrize(

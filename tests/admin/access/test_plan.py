@@ -202,9 +202,10 @@ def test_renamed_role_is_granted_before_the_old_one_is_emptied():
 
 
 @pytest.mark.parametrize("roles", [{}, {"ann": (A,)}])
-def test_role_with_a_users_name_is_added_before_the_user_is_deleted(roles):
+def test_mark_is_added_before_the_user_is_deleted(roles):
     steps = import_safely(Server(directory({}, ann="")), directory(roles))
     assert [step.action for step in steps[:2]] == [Action.RESERVE_NAME, Action.DELETE_USER]
+    assert steps[0].role == "keydeck-deleted:ann"
 
 
 def test_permission_is_narrowed_in_one_step():

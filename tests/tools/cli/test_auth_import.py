@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from threading import Event
 
 import pytest
@@ -13,6 +14,8 @@ import yaml
 
 from kvserver.client import CallFailed, Client
 from kvserver.errors import Code
+from kvserver.limits import AUTH_NAME_BYTES_MAX
+from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.tools.kvctl import auth_files
 from tests.support.access.clusters import FAST_HASHES, AuthAdmin
 from tests.support.members.clusters import cluster_of, running_cluster
@@ -40,7 +43,10 @@ class Cluster:
     def follow(self, advice):
         """Run the commands that a message quotes."""
         for command in re.findall("`kvctl (.*?)`", advice):
-            assert self.kvctl(*shlex.split(command)).code == 0, command
+            words = subprocess.check_output(
+                ["sh", "-c", f"printf '%s\\n' {command}"], env={"PASSWORD": "pw"}, text=True
+            )
+            assert self.kvctl(*words.splitlines(), stdin=b"pw\npw\n").code == 0, command
 
     def client(self, user="root", password="pw"):
         return Client(self.member.client_url, user=user, password=password, timeout_seconds=60)
@@ -97,7 +103,6 @@ def test_import_creates_a_team_and_a_second_run_changes_nothing(cluster):
         "+ role shop: readwrite under '/shop/'",
         "+ user checkout: role shop",
         "4 changes",
-        auth_files.JWT_WARNING,
         "4 changes applied",
         "Set a password with: kvctl user passwd checkout",
     ]
@@ -146,7 +151,8 @@ def test_existing_password_of_a_user_in_without_password_is_reported(cluster):
 
 
 def test_advice_for_a_used_name_keeps_the_user_without_a_password(cluster):
-    cluster.apply(SHOP)
+    cluster.apply(SHOP + "  shop: []")
+    cluster.kvctl("user", "delete", "shop")
     text = SHOP + "  shop: []\nwithout_password: [shop]"
     cluster.follow(cluster.refusal(text))
     assert cluster.imported(text, *DRIFT_CHECK).code == 0
@@ -269,6 +275,130 @@ def test_old_file_does_not_revive_a_deleted_user(cluster, name):
     cluster.apply(old_file)
 
 
+def test_import_does_not_revive_a_user_that_kvctl_has_deleted(cluster):
+    for _ in range(2):  # the second deletion finds the mark of the first
+        cluster.apply(SHOP)
+        assert cluster.kvctl("user", "delete", "checkout").out == "User checkout deleted\n"
+        cluster.apply(NOTHING, "--prune")
+        assert "the user 'checkout' was deleted" in cluster.refusal(SHOP)
+        assert cluster.kvctl("user", "add", "checkout", "--no-password").code == 0
+
+
+def test_failed_deletion_leaves_no_mark(cluster):
+    cluster.apply(SHOP)
+    cluster.kvctl("user", "passwd", "checkout", "--interactive=false", stdin=b"pw\n")
+    before = cluster.exported()
+    assert "user name not found" in cluster.kvctl("user", "delete", "typo").err
+    assert "invalid auth management" in cluster.kvctl("user", "delete", "root").err
+    limited = call(
+        f"--endpoints={cluster.member.client_url}",
+        "--user=checkout:pw",
+        "user",
+        "delete",
+        "checkout",
+    )
+    assert "permission denied" in limited.err
+    assert cluster.exported() == before
+
+
+def test_user_with_the_longest_name_is_marked(cluster):
+    name = "é" * (AUTH_NAME_BYTES_MAX // 2)
+    text = yaml.safe_dump({"roles": {}, "users": {name: []}})
+    cluster.apply(text)
+    assert cluster.kvctl("user", "delete", name).code == 0
+    assert "was deleted" in cluster.refusal(text)
+
+
+def test_export_carries_the_marks_to_another_cluster(cluster):
+    cluster.apply(SHOP + "  again: []")
+    for name in ("checkout", "again"):
+        cluster.kvctl("user", "delete", name)
+    cluster.kvctl("user", "add", "again", "--no-password")
+    text = cluster.kvctl("auth", "export").out
+    with cluster.client() as client:
+        client.disable_auth()
+        AuthAdmin(client).clear()
+        AuthAdmin(client).enable("pw")
+    assert "+ user again" in cluster.apply(text)
+    assert "the user 'checkout' was deleted" in cluster.refusal(SHOP)
+
+
+def test_new_user_with_the_name_of_a_role_is_created_with_a_warning(cluster):
+    warning = "! The new user 'shop' has the name of an existing role"
+    assert "!" not in cluster.apply(SHOP)
+    assert warning in cluster.apply(SHOP + "  shop: [shop]", "--prune")
+    assert cluster.apply(SHOP + "  shop: [shop]", "--prune") == "0 changes\n"
+
+
+def test_empty_role_with_the_users_name_counts_as_a_mark(cluster):
+    cluster.kvctl("role", "add", "checkout")
+    assert "the empty role 'checkout' suggests" in cluster.refusal(SHOP)
+
+
+@pytest.mark.parametrize("name", ["system:scheduler", "-dash", "it's $HOME"])
+def test_suggested_commands_work_for_any_name(cluster, name):
+    def file(roles, **more):
+        return yaml.safe_dump({"roles": {}, "users": {name: roles}, **more})
+
+    *_, line = cluster.apply(file(["root"])).splitlines()
+    cluster.follow(f"`{line.removeprefix('Set a password with: ')}`")
+    cluster.follow(cluster.refusal(NOTHING, "--prune"))  # revokes the role root
+    cluster.apply(NOTHING, "--prune")
+    cluster.follow(cluster.refusal(file([])))  # adds the user
+    assert cluster.exported()["users"] == {"root": ["root"], name: []}
+    with cluster.client(name) as client:
+        client.get_user(name)
+    cluster.follow(cluster.refusal(file([], without_password=[name])))
+    assert cluster.apply(file([], without_password=[name])) == "0 changes\n"
+
+
+def test_star_at_the_end_of_a_new_prefix_causes_a_warning(cluster):
+    starred = SHOP.replace("/shop/", "/shop/*")
+    assert "gets only the keys under '/shop/*', because * isn't a wildcard" in cluster.apply(
+        starred
+    )
+    assert "wildcard" not in cluster.apply(starred) + cluster.apply(SHOP)
+    assert "wildcard" not in cluster.apply(starred.replace("prefix", "key"))
+
+
+@pytest.mark.integration
+def test_jwts_cause_a_warning(tmp_path):
+    key = tmp_path / "key"
+    key.write_text("k" * 32)
+    flags = [FAST_HASHES, f"--auth-token=jwt,sign-method=HS256,priv-key={key}"]
+    with running_cluster(KEYDECK, tmp_path, flags=flags) as [member]:
+        cluster = Cluster(member, tmp_path / "access.yaml")
+        with member.client() as client:
+            AuthAdmin(client).enable("pw")
+        assert auth_files.JWT_WARNING in cluster.apply(SHOP)
+        with cluster.client() as client:
+            token = dict(client.transport.metadata())["token"]
+        # Adding the mark makes this token outdated.
+        flags = [f"--endpoints={member.client_url}", f"--auth-jwt-token={token}"]
+        assert call(*flags, "user", "delete", "checkout").code == 0
+
+
+def test_export_with_permissions_that_have_no_effect_is_accepted(cluster):
+    """Only etcd 3.4 accepts all of them."""
+    odd = [(2, b"k", b"k"), (2, b"m", b"a"), (2, b"", b""), (2, b"", b"\0"), (7, b"t", b"")]
+    with cluster.client() as client:
+        client.add_role("odd")
+        for role in ("odd", "root"):
+            for kind, key, end in [*odd, (2, b"k", b"")]:
+                granted = auth_pb2.Permission(permType=kind, key=key, range_end=end)
+                request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=granted)
+                with suppress(CallFailed):
+                    client.write(lambda stubs: stubs.auth.RoleGrantPermission, request)
+    text = cluster.kvctl("auth", "export").out
+    assert cluster.apply(text, "--prune") == "0 changes\n"
+    assert cluster.exported()["roles"]["odd"] == [{"permission": "readwrite", "key": "k"}]
+    narrowed = "roles: {odd: [{permission: read, key: k}]}\nusers: {}"
+    cluster.apply(narrowed)
+    assert cluster.exported()["roles"]["odd"] == [{"permission": "read", "key": "k"}]
+    cluster.kvctl("role", "delete", "odd")
+    assert "+ role odd: readwrite" in cluster.apply(text)
+
+
 def test_role_that_the_file_lacks_must_exist_and_survive(cluster):
     text = "roles: {}\nusers:\n  ann: [shop]\n"
     assert "access.yaml: line 3: unknown role 'shop'" in cluster.refusal(text)
@@ -346,7 +476,8 @@ def test_user_that_a_failed_call_may_have_created_needs_a_password(cluster, monk
 
 @pytest.mark.parametrize("was_sent", [True, False])
 def test_deletion_with_an_unknown_outcome_explains_the_count(cluster, monkeypatch, was_sent):
-    cluster.apply(SHOP.replace("checkout", "shop"))
+    cluster.apply(SHOP)
+    cluster.kvctl("role", "add", "keydeck-deleted:checkout")  # the deletion is the first step
     lose_first_response(monkeypatch, was_sent=was_sent)
     stopped = cluster.imported(NOTHING, "--prune", "--yes")
     assert ("subtract 1 from --expect-deletions" in stopped.err) == was_sent

@@ -77,6 +77,10 @@ def test_lint_reports_roles_that_are_empty_unused_named_guest_or_cover_all_keys(
     assert of_role(permission(b"/a/", b"/a0"), name="guest") == {"guest"}
 
 
+def test_lint_does_not_advise_deleting_the_mark_of_a_deleted_user() -> None:
+    assert rules(Directory((ROOT_USER,), (EtcdRole("keydeck-deleted:amy"),))) == set()
+
+
 def test_permissions_of_the_root_role_are_reported_as_having_no_effect() -> None:
     users = (ROOT_USER,)
     granted = EtcdRole("root", (permission(b"/a", b""),))

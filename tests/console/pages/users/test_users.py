@@ -241,6 +241,19 @@ def test_deletion_requires_typing_the_name_of_a_production_cluster(
     assert auth.user_names(Reader(cluster)) == []
 
 
+def test_deleted_user_leaves_a_mark_that_is_not_offered_as_a_role(
+    admin, auth_admin, cluster
+) -> None:
+    auth_admin.user("amy")
+    auth_admin.user("bea")
+    assert "keydeck-deleted:amy" in admin.get(url("delete_user", name="amy")).text
+    assert admin.post(url("delete_user", name="amy")).status_code == 302
+    assert auth.role_names(Reader(cluster)) == ["keydeck-deleted:amy"]
+    marking, deletion = last_row().command.splitlines()
+    assert marking.endswith("role add keydeck-deleted:amy") and deletion.endswith("user delete amy")
+    assert "keydeck-deleted" not in admin.get(url("etcd_user", name="bea")).text
+
+
 def test_root_user_can_be_deleted_while_authentication_is_off(admin, auth_admin, cluster) -> None:
     auth_admin.user("root", "root")
     assert admin.post(url("delete_user", name="root")).status_code == 302
