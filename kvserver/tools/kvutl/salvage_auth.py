@@ -16,8 +16,8 @@ from kvserver.storage.backend.intact_rows import IntactRows
 from kvserver.storage.backend.tables import AUTH, AUTH_USERS
 
 MAYBE_ENABLED = (
-    "It is unknown whether authentication was enabled, so it is now. If it wasn't, the last writes "
-    "may be lost, and you can run `kvctl auth disable` as root"
+    "Authentication is enabled in the copy, because its earlier setting is unknown. If it was "
+    "disabled, the last writes may be lost, and root can run `kvctl auth disable`"
 )
 LOST_PASSWORD_GUIDE = "recovery#roots-password-is-lost"
 
