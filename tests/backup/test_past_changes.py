@@ -302,16 +302,18 @@ def test_member_that_lacks_a_revision_has_not_answered(client: Client, server) -
 
 
 class OneRevisionBehind(Source):
-    """A member that always seems to lack the newest revision, as if it had a slow disk."""
+    """A member that always lacks the newest revision that it was asked for, as with a slow disk."""
+
+    newest = 0
 
     def _responding_members(self):
         voters, responding = super()._responding_members()
         return voters, {
-            name: member._replace(revision=member.revision - 1)
-            for name, member in responding.items()
+            name: member._replace(revision=self.newest - 1) for name, member in responding.items()
         }
 
     def authors(self, revisions: range):
+        self.newest = max(self.newest, revisions[-1])
         found = super().authors(revisions)
         applied = min(found.applied.values())
         records = {number: one for number, one in found.by_revision.items() if number <= applied}

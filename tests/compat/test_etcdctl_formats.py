@@ -69,6 +69,7 @@ WRITE_COMMANDS = (
     "user add u-{form}:pw",
     "user grant-role u-{form} r-{form}",
     "user revoke-role u-{form} r-{form}",
+    "role add keydeck-deleted:u-{form}",  # or only kvctl would add it, and raise the auth revision
     "user delete u-{form}",
     "role delete r-{form}",
     "lease grant 3600",
