@@ -353,8 +353,11 @@ class WorkLimits:
 
     # Other work of a member
     near_quota_bytes: int = 512 * 1024 * 1024
-    """Writes are checked against the quota only if less space is left. A batch of entries must be
-    smaller than this."""
+    """Writes are checked against the quota only if less space is left, or less than a fifth of the
+    quota. A batch of entries must be smaller than this."""
+    reserve_seconds: float = 300.0
+    """For how long a user's writes count against the quota's reserve, and how long a stopped user
+    stays stopped at least."""
     log_bytes_per_entry: int = 4096
     """The assumed size of a log entry. `SNAPSHOT_ENTRIES` and `SNAPSHOT_CATCH_UP_ENTRIES`, or
     larger values of their flags, are multiplied by it to get limits in bytes."""

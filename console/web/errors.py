@@ -122,7 +122,10 @@ def _texts_and_status(request: HttpRequest, error: ClusterError) -> tuple[dict[s
     if error.is_database_full:
         headline = "The database is full"
         status = 507
-        explanation = "The cluster accepts no new data until you free up space."
+        explanation = (
+            "The cluster has reached its quota, or has stopped this etcd user because its writes "
+            "would fill the database. Overview shows which, and what to do."
+        )
     elif error.message.endswith("is a future revision"):
         headline = "This revision doesn't exist yet"
         status = 404

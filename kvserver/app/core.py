@@ -227,6 +227,7 @@ class Core:
             member.ticker,
             self.storage,
             member.defragmenter,
+            member.reserve,
             member.applier.quota_bytes,
             deps.lag_probe_seconds,
         )

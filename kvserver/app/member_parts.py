@@ -26,6 +26,7 @@ from kvserver.member.loop import MemberLoop, Plan
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.maintenance.lease_revoker import LeaseRevoker
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.member.maintenance.quota_reserve import QuotaReserve
 from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.member.runtime import Runtime
@@ -100,6 +101,7 @@ class MemberParts:
         )
         self.revoker = LeaseRevoker(self.proposals, state.auth, runtime.counters)
         self.defragmenter = Defragmenter(runtime, storage)
+        self.reserve = QuotaReserve(runtime, self.applier, self.proposals)
         self.quota = QuotaAlarm(
             runtime,
             node.id,
@@ -108,6 +110,7 @@ class MemberParts:
             storage,
             self.compactions,
             self.defragmenter,
+            self.reserve,
         )
 
         # Committed entries and received snapshots
@@ -122,6 +125,7 @@ class MemberParts:
             self.hub,
             self.sliced_reads,
             self.quota,
+            self.reserve,
             events,
         )
         installer = SnapshotInstaller(runtime, state, storage, self.sliced_reads, self.compactions)

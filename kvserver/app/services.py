@@ -243,6 +243,7 @@ class Services:
             member.applier,
             member.header,
             member.quota,
+            member.reserve,
             member.compactions,
             self._interceptor,
             self._access,
@@ -610,6 +611,7 @@ class Services:
             registry, storage, member.defragmenter, self._snapshot_receiver
         )
         storage_metrics.register_free_space(registry, self._free_space)
+        storage_metrics.register_reserve(registry, member.reserve)
         storage_metrics.register_repairs(registry, core.recovered.record)
         register_repair(registry, RepairProgress)
         storage_metrics.register_store(registry, member.state.store, member.applier, storage)

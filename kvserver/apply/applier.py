@@ -143,7 +143,9 @@ class Applier:
         its quota, puts and transactions skip the quota check."""
         quota = self.quota_bytes
         used = self._backend.size_bytes + self._backend.pending_bytes
-        self.is_near_quota = 0 <= quota <= used + self.store.limits.near_quota_bytes
+        # A fifth of the quota includes its reserve (spec/kv.md L9), with a margin.
+        margin = max(self.store.limits.near_quota_bytes, quota // 5)
+        self.is_near_quota = 0 <= quota <= used + margin
 
     def has_room_for(self, cost: int) -> bool:
         """Whether `cost` more bytes fit the backend quota; 0 bytes always do (spec/kv.md L4)."""

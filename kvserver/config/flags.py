@@ -127,8 +127,8 @@ _define_flags(
      "Replace damaged files, or an empty or outdated data directory, with the data of the other "
      "members, instead of stopping. (Keydeck only)"),
     ("auto-defrag", BOOL, "true",
-     "Defragment automatically when most of the database is free space, or to resolve a NOSPACE "
-     "alarm. The alarm is then cleared. (Keydeck only)"),
+     "Defragment automatically when most of the database is free space, or when a full database "
+     "refuses writes. A NOSPACE alarm is then cleared. (Keydeck only)"),
     ("scrub-interval", DURATION, "1h",
      "Time between two background checks of the whole database; 0 disables them. (Keydeck only)"),
     ("memory-budget-bytes", UINT, "0",

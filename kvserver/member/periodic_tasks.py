@@ -24,6 +24,8 @@ from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.auto_compaction import EarlyCompactor, make_compactor
 from kvserver.member.maintenance.lease_revoker import LeaseRevoker
+from kvserver.member.maintenance.quota_reserve import QuotaReserve
+from kvserver.member.maintenance.space_policy import NEAR_QUOTA_SHARE
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.runtime import Runtime
 from kvserver.observability.histogram import Histogram, exponential
@@ -102,6 +104,7 @@ class PeriodicTasks:
         ticker: Ticker,
         storage: MemberStorage,
         defragmenter: Defragmenter,
+        reserve: QuotaReserve,
         quota_bytes: int,
         lag_probe_seconds: float = PROBE_SECONDS,
     ) -> None:
@@ -121,6 +124,7 @@ class PeriodicTasks:
         self._storage = storage
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
         self._defragmenter = defragmenter
+        self._reserve = reserve
         self._quota_bytes = quota_bytes
         self._early_compactor = EarlyCompactor(runtime.config.auto_compaction_retention_min)
         self._heartbeat_seconds = runtime.config.heartbeat_seconds
@@ -156,6 +160,7 @@ class PeriodicTasks:
         # client.
         self._storage.backend.raise_if_damaged()
         self._ticker.tick(self._clock.monotonic())
+        self._reserve.tick()
         self._storage.warn_if_flush_is_slow()
         self._log.summarize_if_due()
 
@@ -212,7 +217,9 @@ class PeriodicTasks:
         is_making_room = store.compactions.jobs or self._defragmenter.is_running
         if is_making_room or not self._leadership.is_leader:
             return
-        revision = compactor.due(has_alarm=self._alarms.has_nospace)
+        # A user stays stopped for minutes after space is freed, which needs no further compaction.
+        is_user_stopped = bool(self._reserve.stopped) and used_share > NEAR_QUOTA_SHARE
+        revision = compactor.due(refuses_writes=self._alarms.has_nospace or is_user_stopped)
         if revision is None:
             return
 

@@ -109,6 +109,8 @@ class ProposalQueue:
         """Proposals that are in this member's log and not applied yet, by entry index."""
         self.forwarded: dict[int, Proposal] = {}
         """Proposals that were sent to the leader and not applied yet, by request ID."""
+        self.unapplied_bytes: dict[str, int] = {}
+        """The size of each user's proposals. Failed ones count until the next call of `expire`."""
         self._new_leader: tuple[int, float] | None = None
         """The term of the newest leader that has committed an entry, and the time of its first
         commit."""
@@ -153,9 +155,15 @@ class ProposalQueue:
             data = encode_command(kind, request, header)
         if len(data) > self._request_bytes_max:
             raise errors.RequestTooLarge
+        self._count_unapplied(identity, len(data))
         now = self._monotonic()
         self.new.append(Proposal(kind, request, data, request_id, waiter, now, identity))
         self._wakeup.request()
+
+    def _count_unapplied(self, identity: Identity, size_bytes: int) -> None:
+        user = identity.username
+        if user:
+            self.unapplied_bytes[user] = self.unapplied_bytes.get(user, 0) + size_bytes
 
     def propose_as_leader(
         self, kind: Kind, request: Any, waiter: Waiter | None, identity: Identity
@@ -256,12 +264,14 @@ class ProposalQueue:
                     raise errors.FatalError(
                         f"log entry {index} differs from the entry that this member proposed"
                     )
+                self._count_unapplied(proposal.identity, -len(data))
                 return proposal
             # Another leader's entry has taken the proposal's index. Report an unknown outcome.
             proposal.fail(errors.TimeoutDueToLeaderFail())
         proposal = self.forwarded.get(request_id_of(data)) if self.forwarded else None
         if proposal is None or proposal.data != data:
             return None
+        self._count_unapplied(proposal.identity, -len(data))
         return self.forwarded.pop(proposal.request_id)
 
     def take_conf_waiter(self, request_id: int) -> Waiter | None:
@@ -309,6 +319,9 @@ class ProposalQueue:
             proposal.fail(errors.DeadlineExceeded("context deadline exceeded"))
         self._note_failed(failed)
         self._expire_conf_changes(before)
+        self.unapplied_bytes = {}
+        for proposal in (*self.new, *self.appended.values(), *self.forwarded.values()):
+            self._count_unapplied(proposal.identity, len(proposal.data))
 
     def _expire_conf_changes(self, before: float) -> None:
         late = [

@@ -51,7 +51,7 @@ MODULES = {
     "member/applying": "apply_loop apply_times",
     "member/consensus": "commit_broadcaster leadership pause_detector raft_messages",
     "member/disk": "log_retention storage wal_appender worker_thread",
-    "member/maintenance": "lease_revoker",
+    "member/maintenance": "lease_revoker quota_reserve",
     "membership": "ids",
     "observability": "histogram request_times",
     "platform": "failpoints scheduler",

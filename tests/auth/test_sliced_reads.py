@@ -44,7 +44,8 @@ def begin(setup: AuthSetup) -> Callable[[], bytes]:
         start=lambda job, call, reply: answers.append(reply),
         read_ahead=SimpleNamespace(is_active=False),
     )
-    unused = "runtime node store membership proposals reads applier quota compactions interceptor"
+    unused = """runtime node store membership proposals reads applier quota reserve compactions
+        interceptor"""
     log: Any = None
     times = ReadTimes(SystemClock(), log, RequestTimes(), Counters(), 60.0)
     turns = Turns(ManualLoop().scheduler)

@@ -6,6 +6,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.apply.command import Kind
+from kvserver.auth.identity import NOBODY, Identity
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.membership import Membership
@@ -24,10 +25,10 @@ class Proposer(Parts):
         forms = EntryForms(Membership(MemoryBackend()))
         self.proposals = ProposalQueue(self.runtime, self.node, self.request_ids, forms)
 
-    def propose(self, now: float = 0.0) -> Recorder:
+    def propose(self, now: float = 0.0, user: str = "") -> Recorder:
         waiter, self.clock.now = Recorder(), now
         request = rpc_pb2.PutRequest(key=b"k")
-        self.proposals.propose(Kind.PUT, request, waiter)
+        self.proposals.propose(Kind.PUT, request, waiter, Identity(user, 1) if user else NOBODY)
         return waiter
 
     def expire(self, before: float, new_leader_before: float = 0.0) -> None:
@@ -92,6 +93,23 @@ async def test_proposals_older_than_the_timeout_fail(leader: Proposer) -> None:
     assert sum(leader.runtime.request_times.request("Put", False).counts) == 1
     leader.proposals.stop()
     assert recent.outcomes == [errors.Stopped.message]
+
+
+@pytest.mark.parametrize("voters", [(1,), (1, 2, 3)], ids=["leader", "follower"])
+async def test_users_proposals_count_until_they_are_applied_or_fail(voters: tuple) -> None:
+    member = Proposer(voters)
+    if len(voters) > 1:
+        member.follow(3)
+    proposals = member.proposals
+    for now in (1.0, 8.0, 9.0):
+        member.propose(now, "batch")
+    data = proposals.new[-1].data
+    proposals.give_to_raft(may_append=True)
+    assert proposals.unapplied_bytes == {"batch": 3 * len(data)}
+    assert proposals.take(member.node.last_index, member.node.term, data)
+    assert proposals.unapplied_bytes == {"batch": 2 * len(data)}
+    member.expire(before=5.0)
+    assert proposals.unapplied_bytes == {"batch": len(data)}
 
 
 async def test_forwarded_proposal_is_matched_to_its_raft_entry_by_data(follower: Proposer) -> None:

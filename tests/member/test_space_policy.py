@@ -13,6 +13,10 @@ from kvserver.member.maintenance.space_policy import Remedy, Sizes, choose_remed
         ((850, 700, 0, 1000), "", Remedy.NONE),
         ((850, 700, 0, 1000), "caught up", Remedy.DEFRAGMENT_NOW),
         ((750, 600, 0, 1000), "caught up", Remedy.NONE),
+        ((950, 700, 0, 1000), "", Remedy.NONE),
+        ((950, 700, 0, 1000), "stopped", Remedy.DEFRAGMENT_NOW),
+        ((950, 940, 0, 1000), "stopped", Remedy.DEFRAGMENT_AFTER_COMPACTION),
+        ((850, 700, 0, 1000), "stopped", Remedy.NONE),
         ((850, 700, 0, 1000), "alarm", Remedy.CLEAR_ALARM),
         ((850, 700, 200, 1000), "alarm", Remedy.DEFRAGMENT_NOW),
         ((1000, 950, 0, 1000), "alarm", Remedy.DEFRAGMENT_AFTER_COMPACTION),
@@ -22,4 +26,5 @@ from kvserver.member.maintenance.space_policy import Remedy, Sizes, choose_remed
 def test_remedy_follows_from_the_sizes(megabytes: tuple, state: str, expected: Remedy) -> None:
     sizes = Sizes(*(size * 10**6 for size in megabytes))
     flags = {"has_alarm": state == "alarm", "has_caught_up": state == "caught up"}
+    flags["has_stopped_user"] = state == "stopped"
     assert choose_remedy(sizes, 100 * 10**6, **flags) is expected

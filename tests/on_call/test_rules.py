@@ -113,6 +113,10 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
     ({PROBES: FAILING, LINK: ZERO}, ["KeydeckNewConnectionsFail warning m1"]),
     ({PROBES: FAILING, LINK: ZERO, REVERSE_LINK: ABSENT}, []),
     ({DISK_FREE: "100x60"}, ["KeydeckDiskAlmostFull warning m1"]),
+    (
+        {member("keydeck_quota_user_stopped", name, 'user="batch"'): ONE for name in ("m1", "m2")},
+        ["KeydeckUserStopped warning"],
+    ),
     ({CERTIFICATE: f"{20 * 86400}x60"}, ["KeydeckCertificateExpires warning m1"]),
     ({f"keydeck_backup_lag_seconds{BACKUP}": "90x60"}, ["KeydeckBackupBehind critical backup"]),
     ({f"keydeck_backup_timelines{BACKUP}": ONE}, []),

@@ -18,6 +18,7 @@ LINKS = {
     FindingId.REVISION_DROPPED: ("View backups", "snapshots"),
     FindingId.AUTH_DISABLED: ("View access", "users"),
     FindingId.DATABASE_FULL: FREE_SPACE,
+    FindingId.USER_STOPPED: FREE_SPACE,
     FindingId.NEAR_QUOTA: FREE_SPACE,
     FindingId.FRAGMENTED: FREE_SPACE,
     FindingId.DATABASE_GROWING: FREE_SPACE,

@@ -123,7 +123,10 @@ class _PlanJob(Worker):
             raise Stopped("The preview has expired. Preview the change again.") from None
         except ClusterError as error:
             if error.is_database_full:
-                text = "The cluster has reached its quota and accepts no new data."
+                text = (
+                    "The cluster has reached its quota, or has stopped this etcd user because its "
+                    "writes would fill the database."
+                )
                 raise self._stopped(Reason.FULL, text) from None
             if isinstance(error, Denied):
                 text = f"{describe_user(self.job.cluster)} doesn't have permission for these keys."

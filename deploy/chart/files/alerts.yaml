@@ -105,6 +105,12 @@ groups:
         annotations:
           summary: "The {{ $labels.disk }} disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
           description: Delete other programs' files, or enlarge the disk. A member stops when its disk is full.
+      - alert: KeydeckUserStopped
+        expr: max by(job, namespace, keydeck_dev_cluster, user) (keydeck_quota_user_stopped) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The writes of the user {{ $labels.user }} are refused, because they would fill the database"
+          description: Stop the program that writes as this user. Then free space in the console, or raise quota-backend-bytes.
       - alert: KeydeckCertificateExpires
         expr: keydeck_certificate_expiry_timestamp_seconds - time() < 21 * 86400
         labels: {severity: warning}

@@ -28,6 +28,7 @@ from kvserver.admin.health.metrics import (
     RETENTION_MIN,
     SERVER_ID,
     STARTED,
+    USER_STOPPED,
     VERSION,
     WATCHERS,
     WRITES,
@@ -36,7 +37,15 @@ from kvserver.admin.health.metrics import (
 from kvserver.limits import PEER_PROBE_FAILURES_WARN
 
 ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *REQUEST_TIMES, *LATENCIES.values())
-LINK_AND_DISK_METRICS = (SERVER_ID, ACTIVE_PEERS, FAILED_PROBES, DISK_FREE, DISK_NEEDED, COMMIT_AGE)
+LINK_AND_DISK_METRICS = (
+    SERVER_ID,
+    ACTIVE_PEERS,
+    FAILED_PROBES,
+    DISK_FREE,
+    DISK_NEEDED,
+    COMMIT_AGE,
+    USER_STOPPED,
+)
 SUSTAINED_INTERVALS = 3
 
 
@@ -137,8 +146,9 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
 
 
 def with_links_and_disks(member: Member, metrics: Metrics) -> Member:
-    """Return the member with the state of its peer connections and disks. That changes within
-    seconds, so `metrics` must be recent. Metrics that don't name the member are ignored."""
+    """Return the member with the state of its peer connections, disks and stopped users. That
+    changes within seconds, so `metrics` must be recent. Metrics that don't name the member are
+    ignored."""
     if member.hex_id not in metrics.by_label(SERVER_ID, "server_id"):
         return member
     # etcd omits the peers to which it has never been connected.
@@ -160,5 +170,6 @@ def with_links_and_disks(member: Member, metrics: Metrics) -> Member:
         connected_peers=connected if active else None,
         failing_peers=failing,
         full_disks=full_disks,
+        stopped_users=tuple(metrics.by_label(USER_STOPPED, "user")),
         commit_age_seconds=metrics.total(COMMIT_AGE),
     )

@@ -63,6 +63,7 @@ from kvserver.admin.health.storage_checks import (
     check_disks,
     check_history,
     check_space,
+    check_stopped_users,
     is_near_quota,
 )
 
@@ -93,6 +94,7 @@ def diagnose(observation: Observation) -> Health:
         quorum_finding,
         *check_alarms(alarms, statuses),
         *member_findings,
+        *check_stopped_users(members),
         *check_links(observation, voters),
         *check_new_connections(rows),
         *check_disks(members),

@@ -124,6 +124,8 @@ class Member:
     failing_peers: frozenset[int] = frozenset()
     """The IDs of the members to which this Keydeck member can't open new connections."""
     full_disks: tuple[FullDisk, ...] = ()
+    stopped_users: tuple[str, ...] = ()
+    """The users whose writes this Keydeck member refuses, because they would fill the database."""
     commit_age_seconds: float = 0.0
     """How long a database commit of this Keydeck member had been running when it was observed."""
     peer_round_trip_seconds: float = 0.0

@@ -75,6 +75,7 @@ class FindingId(StrEnum):
     SLOW_NETWORK = "slow-network"
     SPACE = "space"
     TWO_CLUSTERS = "two-clusters"
+    USER_STOPPED = "user-stopped"
     VERSIONS = "versions"
     VERSIONS_DIFFER = "versions-differ"
     WRITES_WAITING = "writes-waiting"

@@ -1,4 +1,4 @@
-"""Reports alarms, and databases or disks that are almost full."""
+"""Reports alarms, stopped users, and databases or disks that are almost full."""
 
 from __future__ import annotations
 
@@ -70,6 +70,21 @@ def check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> I
         )
     if statuses and not alarms:
         yield Finding(FindingId.ALARMS, Severity.OK, "No alarms", "No alarms.")
+
+
+def check_stopped_users(members: Sequence[Member]) -> Iterator[Finding]:
+    for user in sorted({user for member in members for user in member.stopped_users}):
+        yield Finding(
+            FindingId.USER_STOPPED,
+            Severity.WARN,
+            "User stopped",
+            f"The user {user} was about to fill the database, so its puts and new leases are "
+            "refused.",
+            "Stop the program that writes as this user. Then compact the history, delete keys or "
+            "raise --quota-backend-bytes. The user can write again five minutes after it was "
+            "stopped, if less than 95 % of the quota is in use.",
+            "kvctl clients list",
+        )
 
 
 def check_disks(members: Sequence[Member]) -> Iterator[Finding]:

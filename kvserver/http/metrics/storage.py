@@ -9,6 +9,7 @@ from kvserver.member.disk.free_space import FreeSpace
 from kvserver.member.disk.stats import DISK_BUCKETS
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
+from kvserver.member.maintenance.quota_reserve import QuotaReserve
 from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import SlicedReads
 from kvserver.observability.histogram import Histogram
@@ -86,6 +87,16 @@ def register_free_space(registry: Registry, space: FreeSpace) -> None:
         "gauge",
         "The space that should be free, for a copy of the data in use and the next log file.",
         lambda: [({"disk": disk.name}, disk.needed_bytes) for disk in space.disks],
+    )
+
+
+def register_reserve(registry: Registry, reserve: QuotaReserve) -> None:
+    registry.labelled(
+        "keydeck_quota_user_stopped",
+        "gauge",
+        "1 for each user whose writes are refused, because they would fill the database.",
+        # Old etcd releases accept names that aren't UTF-8.
+        lambda: [({"user": user.encode(errors="replace").decode()}, 1) for user in reserve.stopped],
     )
 
 

@@ -25,13 +25,14 @@ from typing import Any, Final, NamedTuple, cast
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind, decode_command
-from kvserver.limits import COPIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX
+from kvserver.limits import COPIED_BYTES_MAX, LEASE_COST_BYTES, UNAPPLIED_ENTRIES_MAX
 from kvserver.member.applying.apply_times import BATCH_SIZE, ApplyTimes
 from kvserver.member.applying.conf_changes import apply_conf_change
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.event_log import LOGGED_KINDS, EventLog
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.member.maintenance.quota_reserve import QuotaReserve
 from kvserver.member.proposals import Proposal, ProposalQueue, Waiter
 from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import Caller, SlicedReads
@@ -87,6 +88,7 @@ class ApplyLoop:
         hub: WatchHub,
         sliced_reads: SlicedReads,
         quota: QuotaAlarm,
+        reserve: QuotaReserve,
         events: EventLog,
     ) -> None:
         self.queue: deque[Entry] = deque()
@@ -111,6 +113,7 @@ class ApplyLoop:
         self._times = ApplyTimes(runtime)
         self._sliced_reads = sliced_reads
         self._quota = quota
+        self._reserve = reserve
         self._events = events
         self._long_deletes_max = runtime.limits.long_deletes_max
         self._delete_pause_seconds = runtime.limits.delete_pause_seconds
@@ -276,6 +279,8 @@ class ApplyLoop:
         if choice is None and kind is Kind.TXN and not is_short:
             choice = Choice(self._store, request)
         failure: errors.RequestError | None = None
+        user = identity.username
+        pending_bytes = self._store.backend.pending_bytes if user else 0
         try:
             revision, body = self._applier.apply(
                 kind, request, now, identity, index, waiter is not None, choice
@@ -285,6 +290,12 @@ class ApplyLoop:
             return
         except errors.RequestError as error:
             failure = error.with_traceback(None)  # the traceback would form a reference cycle
+        is_history = index <= self._node.last_replayed_index
+        if user and failure is None and not is_history:
+            if kind is Kind.PUT or kind is Kind.TXN:
+                self._reserve.count(user, self._store.backend.pending_bytes - pending_bytes)
+            elif kind is Kind.LEASE_GRANT:
+                self._reserve.count(user, LEASE_COST_BYTES)
 
         # Respond, if the client is connected to this member.
         if waiter is not None and failure is not None:
@@ -318,7 +329,6 @@ class ApplyLoop:
             is_late = proposal is None or (
                 now - proposal.started_at > LATE_SECONDS and not self._node.is_alone
             )
-            user = identity.username
             account = "" if remote is None else self._account_of(waiter, user)
             self._authors.record(self._store.revision, remote, user, kind, now, is_late, account)
 
@@ -329,10 +339,9 @@ class ApplyLoop:
             return
         if kind is Kind.RAISE_REVISION:
             self._hub.history_replaced()
-        is_history = index <= self._node.last_replayed_index
         times.note(kind, request, proposal, failure, is_history)
         if failure is None and kind in LOGGED_KINDS:
-            self._events.applied(kind, request, identity.username, is_history=is_history)
+            self._events.applied(kind, request, user, is_history=is_history)
 
     def _account_of(self, call: Any, user: str) -> str:
         """Return the account for which a client says that it writes, or "". Only a user that could

@@ -125,12 +125,12 @@ class EarlyCompactor:
         self._compact_revision = compact_revision
         self._used_share = used_share
 
-    def due(self, *, has_alarm: bool) -> int | None:
-        """Return the revision that the leader should compact to, or None. `has_alarm` says whether
-        a NOSPACE alarm is active."""
+    def due(self, *, refuses_writes: bool) -> int | None:
+        """Return the revision that the leader should compact to, or None. `refuses_writes` says
+        whether a NOSPACE alarm is active, or a user is stopped."""
         growth_min = min(EARLY_GROWTH_SHARE, (1 - self._lowest_share) / 10)
         has_grown = self._used_share >= self._lowest_share + growth_min
-        if self._used_share < EARLY_SHARE or not (has_grown or has_alarm):
+        if self._used_share < EARLY_SHARE or not (has_grown or refuses_writes):
             return None
         oldest = max(self._compact_revision, 1)
         target = min(oldest + math.ceil((self._revision - oldest) / 4), self._revision_max)

@@ -18,6 +18,7 @@ from kvserver.apply.command import Kind
 from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
+from kvserver.member.maintenance.quota_reserve import QuotaReserve
 from kvserver.member.maintenance.space_policy import NEAR_QUOTA_SHARE, Remedy, Sizes, choose_remedy
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.runtime import Runtime
@@ -37,6 +38,7 @@ class QuotaAlarm:
         storage: MemberStorage,
         compactions: CompactionRunner,
         defragmenter: Defragmenter,
+        reserve: QuotaReserve,
     ) -> None:
         self.member_id = member_id
         self._applier = applier
@@ -46,6 +48,7 @@ class QuotaAlarm:
         self._defragmenter = defragmenter
         self._storage = storage
         self._compactions = compactions
+        self._reserve = reserve
         self._is_proposal_pending = False
         self.is_replaying = False
         self._is_reclaiming = False
@@ -60,9 +63,10 @@ class QuotaAlarm:
     def _is_active(self) -> bool:
         return (self.member_id, rpc_pb2.NOSPACE) in self._applier.alarms.pairs()
 
-    def check(self, cost_bytes: int) -> None:
+    def check(self, cost_bytes: int, user: str) -> None:
         """Raise `NoSpace` and activate the NOSPACE alarm if `cost_bytes` more would exceed the
-        quota."""
+        quota. If `user` is stopped, raise `NoSpace` without an alarm."""
+        self._reserve.check(user, cost_bytes)
         if not self._applier.has_room_for(cost_bytes):
             self.activate()
             self._largest_refused_bytes = max(self._largest_refused_bytes, cost_bytes)
@@ -105,9 +109,12 @@ class QuotaAlarm:
     def remedy(self, *, has_caught_up: bool = False) -> Remedy:
         """Return what this member should do about its space now; see `choose_remedy`.
         `has_caught_up` means that the member has just applied a backlog of entries."""
-        has_alarm = self._applier.alarms.has_nospace
         return choose_remedy(
-            self.sizes(), self._free_bytes_min, has_alarm=has_alarm, has_caught_up=has_caught_up
+            self.sizes(),
+            self._free_bytes_min,
+            has_alarm=self._applier.alarms.has_nospace,
+            has_caught_up=has_caught_up,
+            has_stopped_user=bool(self._reserve.stopped),
         )
 
     def clear_if_resolved(self) -> None:

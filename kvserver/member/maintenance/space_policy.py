@@ -52,7 +52,12 @@ class Remedy(Enum):
 
 
 def choose_remedy(
-    sizes: Sizes, free_bytes_min: int, *, has_alarm: bool, has_caught_up: bool
+    sizes: Sizes,
+    free_bytes_min: int,
+    *,
+    has_alarm: bool,
+    has_caught_up: bool,
+    has_stopped_user: bool = False,
 ) -> Remedy:
     """Decide whether a member should defragment its database, or clear its NOSPACE alarm.
 
@@ -62,9 +67,11 @@ def choose_remedy(
     this member's file is probably just as full.
 
     `has_caught_up` says that the member has just applied a backlog of entries, which fills the file
-    faster than compactions free it."""
+    faster than compactions free it.
+
+    `has_stopped_user` says that the quota's reserve refuses the writes of a user."""
     free_bytes = sizes.file_bytes - sizes.in_use_bytes
-    blocks_writes = has_alarm and sizes.exceeds(ROOM_SHARE)
+    blocks_writes = (has_alarm or has_stopped_user) and sizes.exceeds(ROOM_SHARE)
     is_filled_by_backlog = has_caught_up and sizes.exceeds(NEAR_QUOTA_SHARE)
     is_urgent = blocks_writes or is_filled_by_backlog
     if is_urgent and free_bytes > max(GAIN_SHARE_MIN * sizes.quota_bytes, GAIN_BYTES_MIN):

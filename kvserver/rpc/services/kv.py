@@ -25,6 +25,7 @@ from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.maintenance.compaction_runner import CompactionRunner, PhysicalCompactionWaiter
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.member.maintenance.quota_reserve import QuotaReserve
 from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import ReadIndexQueue, answer_late
 from kvserver.member.runtime import Runtime
@@ -81,6 +82,7 @@ class KVService:
         applier: Applier,
         header: ResponseHeaderEncoder,
         quota: QuotaAlarm,
+        reserve: QuotaReserve,
         compactions: CompactionRunner,
         interceptor: Interceptor,
         access: Access,
@@ -95,6 +97,7 @@ class KVService:
         self._reads = reads
         self._header = header
         self._quota = quota
+        self._reserve = reserve
         self._compactions = compactions
         self._applier = applier
         self._proposals = proposals
@@ -127,11 +130,15 @@ class KVService:
 
     # -- writes
 
+    def _is_space_short(self) -> bool:
+        """Whether writes must be checked against the quota and its reserve."""
+        return self._applier.is_near_quota or bool(self._reserve.stopped)
+
     def put(self, call: AnyCall, body: bytes) -> None:
         # Hot path, like `range_`: keep it minimal.
         request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
-        if self._applier.is_near_quota:
-            self._quota.check(put_cost(request))
+        if self._is_space_short():
+            self._quota.check(put_cost(request), self._access.identity(call).username)
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
@@ -151,7 +158,7 @@ class KVService:
 
     def txn(self, call: AnyCall, body: bytes) -> bytes | None:
         plain = plain_txn(body) if self._txn_ops_max > 0 else None
-        if plain is not None and not self._applier.is_near_quota:
+        if plain is not None and not self._is_space_short():
             identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
             if identity is not NOBODY and plain.otherwise_get:
                 self._check_reads_for_old_etcd(call, plain)
@@ -159,10 +166,10 @@ class KVService:
             return None
         arrived = self._times.now()
         request = parse(rpc_pb2.TxnRequest, body)
-        if self._applier.is_near_quota:
+        if self._is_space_short():
             if max(len(request.success), len(request.failure)) > self._txn_ops_max:
                 raise errors.TooManyOps  # before the operations are validated
-            self._quota.check(txn_cost(request))
+            self._quota.check(txn_cost(request), self._access.identity(call).username)
         is_read_only = check_txn(request, self._txn_ops_max)
         if isinstance(call, UnaryCall):
             call.count_parsed(txn_parsed_bytes(request))

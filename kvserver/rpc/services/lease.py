@@ -139,12 +139,13 @@ class LeaseService:
         """Propose a new lease. Raises `RequestError` if the request is malformed, the database is
         full, or the caller must log in first."""
         request = parse(rpc_pb2.LeaseGrantRequest, body)
-        self._quota.check(LEASE_COST_BYTES)
+        identity = self._interceptor.identity(call)
+        self._quota.check(LEASE_COST_BYTES, identity.username)
         self._permit(call, "write", ())
         if request.ID == 0:  # choose the ID here, so that it is the same on every member
             while request.ID == 0 or self._lessor.exists(request.ID):
                 request.ID = self._request_ids.next_lease_id()
-        self._proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
+        self._proposals.propose(Kind.LEASE_GRANT, request, call, identity)
 
     def revoke(self, call: AnyCall, body: bytes) -> None:
         """Propose to revoke a lease. Raises `RequestError` if the request is malformed, or the

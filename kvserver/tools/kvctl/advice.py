@@ -90,7 +90,8 @@ ADVICE = (
     ),
     Advice(
         "database space exceeded",
-        "Defragment and disarm the alarm, which loses nothing. For the commands: kvctl doctor",
+        "The database is full, or this user is stopped for at least five minutes because its "
+        "writes would fill it. To see which, and what to do: kvctl doctor",
         "recovery#the-database-is-full",
     ),
     Advice(

@@ -132,3 +132,12 @@ def test_full_disk_is_named_with_its_free_space() -> None:
     )
     assert summaries(member) == ["The log disk of m1 has 2.0 MiB free, but needs 61.0 MiB."]
     assert health_of([member]).healthy_count == 1
+
+
+def test_stopped_user_is_named_once_for_all_members() -> None:
+    stopped = 'keydeck_quota_user_stopped{user="batch"} 1'
+    [finding] = health_of(
+        [reporting(1, {}, stopped), reporting(2, {}, stopped), responding(3)]
+    ).problems
+    assert finding.id == "user-stopped"
+    assert "The user batch " in finding.summary

@@ -87,7 +87,7 @@ def early_compactions(
     compacted = [0]
     for now, share in enumerate([0.1] * quiet_seconds + used_shares, 1):
         compactor.observe(now, now, compacted[-1], share)
-        if revision := compactor.due(has_alarm=has_alarm):
+        if revision := compactor.due(refuses_writes=has_alarm):
             assert revision <= now - 100
             compacted.append(revision)
     return compacted[1:]
@@ -127,7 +127,7 @@ def test_new_leader_does_not_repeat_the_compaction_of_the_old_one() -> None:
     follower = EarlyCompactor(100.0)
     for now, compact_revision, share in ((1, 0, 0.1), (500, 0, 0.7), (1000, 250, 0.7)):
         follower.observe(now, now, compact_revision, share)
-    assert follower.due(has_alarm=False) is None
+    assert follower.due(refuses_writes=False) is None
 
 
 def test_short_import_into_a_quiet_cluster_stays_in_the_history() -> None:
@@ -135,4 +135,4 @@ def test_short_import_into_a_quiet_cluster_stays_in_the_history() -> None:
     for now in range(1000):
         imported = min(max(now - 500, 0), 20)
         compactor.observe(now, 50 + imported, 50, 0.61 + 0.003 * imported)
-        assert compactor.due(has_alarm=False) is None
+        assert compactor.due(refuses_writes=False) is None

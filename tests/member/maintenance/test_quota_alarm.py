@@ -10,12 +10,11 @@ from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 
 def test_nospace_alarm_is_not_proposed_again_while_its_proposal_is_pending() -> None:
     proposals = Mock()
-    alarm = QuotaAlarm(
-        Mock(), 1, Mock(has_room_for=lambda cost: False), proposals, Mock(), Mock(), Mock()
-    )
+    applier = Mock(has_room_for=lambda cost: False)
+    alarm = QuotaAlarm(Mock(), 1, applier, proposals, Mock(), Mock(), Mock(), Mock())
     for _ in range(2):
         with pytest.raises(errors.NoSpace):
-            alarm.check(1)
+            alarm.check(1, "")
     assert proposals.propose.call_count == 1
     proposals.propose.call_args.args[2].reply(b"")
     alarm.activate()
@@ -25,7 +24,7 @@ def test_nospace_alarm_is_not_proposed_again_while_its_proposal_is_pending() -> 
 def test_rejected_nospace_proposal_is_retried_and_does_not_fail_the_apply() -> None:
     proposals = Mock()
     proposals.propose.side_effect = [errors.RequestTooManyRequests, None]
-    alarm = QuotaAlarm(Mock(), 1, Mock(), proposals, Mock(), Mock(), Mock())
+    alarm = QuotaAlarm(Mock(), 1, Mock(), proposals, Mock(), Mock(), Mock(), Mock())
     alarm.activate()
     alarm.activate()
     assert proposals.propose.call_count == 2

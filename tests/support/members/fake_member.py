@@ -76,7 +76,7 @@ class FakeMember:
     def lease_keys(self, lease_id: int) -> list[bytes]:
         return list(self.lessor.keys(lease_id))
 
-    def check(self, cost: int) -> None:
+    def check(self, cost: int, user: str) -> None:
         if not self.has_room:
             raise errors.NoSpace
 

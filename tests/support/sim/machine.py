@@ -554,6 +554,7 @@ class Process:
             member.applier,
             member.header,
             member.quota,
+            member.reserve,
             member.compactions,
             interceptor,
             access,
