@@ -285,6 +285,11 @@ class Side:
             self.callers[operation.fields["name"]] = self.session.with_token(reply.token)
         return 0, "", normalize(operation.name, reply)
 
+    def has_any_permission(self, user: str) -> bool:
+        caller = self.callers[user]
+        roles = caller("Auth/UserGet", name=user).roles
+        return "root" in roles or any(caller("Auth/RoleGet", role=role).perm for role in roles)
+
     def auth_revision(self) -> int:
         found = re.search(r"\netcd_debugging_auth_revision (\S+)", self.member.http_get("/metrics"))
         assert found
@@ -318,7 +323,12 @@ def test_random_requests_with_auth_get_the_same_responses_as_from_etcd(
     seen: dict[str, int] = {}
     history: list[str] = []
     for number, operation in zip(range(OPERATIONS), Generator(seed).operations(), strict=False):
-        expected, actual = reference.do(operation), subject.do(operation)
+        actual = subject.do(operation)
+        if operation.name == "Lease/LeaseGrant" and actual[1] == "permission denied":
+            # etcd would grant this lease (spec/lease.md G1).
+            assert not reference.has_any_permission(operation.caller), operation
+            continue
+        expected = reference.do(operation)
         if operation.name == "Auth/Authenticate":
             # Under load, etcd sometimes rejects a correct password.
             for _ in range(LOGINS_MAX):

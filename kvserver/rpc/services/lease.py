@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from kvserver import errors
 from kvserver.apply.command import Kind
+from kvserver.auth.identity import NOBODY, Identity
 from kvserver.lease.errors import NotPrimary
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.member.applying.apply_loop import ApplyLoop
@@ -137,11 +138,34 @@ class LeaseService:
 
     def grant(self, call: AnyCall, body: bytes) -> None:
         """Propose a new lease. Raises `RequestError` if the request is malformed, the database is
-        full, or the caller must log in first."""
+        full, or the caller must log in first or has no permission at all (spec/lease.md G1)."""
         request = parse(rpc_pb2.LeaseGrantRequest, body)
         identity = self._interceptor.identity(call)
         self._quota.check(LEASE_COST_BYTES, identity.username)
         self._permit(call, "write", ())
+        if self._may_hold_leases(identity):
+            self._propose_grant(call, request, identity)
+        else:
+            # This member may not have applied the user's first permission yet.
+            self._reads.read(call, lambda: self._grant_after_catch_up(call, request, identity))
+
+    def _may_hold_leases(self, identity: Identity) -> bool:
+        if identity is NOBODY:  # authentication is disabled
+            return True
+        auth = self._state.auth
+        return not auth.is_enabled or auth.has_any_permission(identity.username)
+
+    def _grant_after_catch_up(
+        self, call: AnyCall, request: rpc_pb2.LeaseGrantRequest, identity: Identity
+    ) -> bytes | None:
+        if not self._may_hold_leases(identity):
+            raise errors.PermissionDenied
+        self._propose_grant(call, request, identity)
+        return None
+
+    def _propose_grant(
+        self, call: AnyCall, request: rpc_pb2.LeaseGrantRequest, identity: Identity
+    ) -> None:
         if request.ID == 0:  # choose the ID here, so that it is the same on every member
             while request.ID == 0 or self._lessor.exists(request.ID):
                 request.ID = self._request_ids.next_lease_id()
