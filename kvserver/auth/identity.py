@@ -18,3 +18,7 @@ NOBODY: Final = Identity("", 0)
 
 ROOT = "root"
 """The name of the user and of the role that have all permissions (spec/auth.md §9)."""
+
+PROBE_PASSWORD = "keydeck: does this user have a password?"
+"""The password with which Keydeck's tools find out whether a user has one. If the caller has the
+role root, the failed login isn't logged."""

@@ -20,7 +20,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import IntEnum
@@ -36,6 +36,8 @@ EQUAL_WARNINGS_MAX = 3
 """Within `SUMMARY_SECONDS`, a warning is written at most `WARNINGS_MAX` times, and at most
 `EQUAL_WARNINGS_MAX` times with the same fields. Further occurrences are summarized in one line with
 the field `repeated`. At level debug, all warnings are written."""
+SOURCES_MAX = 50
+"""The number of warnings that have separate limits for their source; see `Logger.warn_from`."""
 _CALLER_DEPTH = 3
 """Stack frames to skip to reach the code that logs: a helper, `_emit`, and a method like `info`."""
 ID_FIELDS = ("to", "from", "sender")
@@ -113,7 +115,7 @@ class Logger:
         """The names of members by their hexadecimal IDs. A line with a known ID gets the name too:
         `peer-id` is followed by `peer-name`."""
         self._lock = threading.RLock()
-        self._warnings: dict[str, _Warning] = {}
+        self._warnings: dict[tuple[str, Hashable], _Warning] = {}
         self._summarized_at = self._clock.wall()
 
     def debug(self, msg: str, **fields: Any) -> None:
@@ -124,6 +126,11 @@ class Logger:
 
     def warn(self, msg: str, **fields: Any) -> None:
         self._emit(Level.WARN, msg, fields)
+
+    def warn_from(self, source: Hashable, msg: str, **fields: Any) -> bool:
+        """Like `warn`, but each `source`, such as a client, has separate limits. Beyond
+        `SOURCES_MAX`, new sources share the limits. Return whether the line was written."""
+        return self._emit(Level.WARN, msg, fields, source)
 
     def error(self, msg: str, **fields: Any) -> None:
         self._emit(Level.ERROR, msg, fields)
@@ -149,24 +156,29 @@ class Logger:
             warnings = self._warnings
             self._warnings = {}
             self._summarized_at = self._clock.wall()
-        for msg, warning in warnings.items():
+        for (msg, _), warning in warnings.items():
             if warning.omitted_count:
                 fields = warning.last_omitted | {"repeated": warning.omitted_count}
                 self._write(Level.WARN, warning.caller, msg, fields)
 
-    def _emit(self, level: Level, msg: str, fields: dict[str, Any]) -> None:
+    def _emit(
+        self, level: Level, msg: str, fields: dict[str, Any], source: Hashable = None
+    ) -> bool:
         if level < self.level or not self.sinks:
-            return
+            return False
         self.summarize_if_due()
         caller = _caller(_CALLER_DEPTH)
         if level is Level.WARN and self.level > Level.DEBUG:
             with self._lock:
-                warning = self._warnings.setdefault(msg, _Warning(caller))
+                if (msg, source) not in self._warnings and len(self._warnings) >= SOURCES_MAX:
+                    source = None
+                warning = self._warnings.setdefault((msg, source), _Warning(caller))
                 if not warning.admit(fields):
-                    return
+                    return False
         if level >= Level.ERROR:
             fields["stacktrace"] = _stack(_CALLER_DEPTH)
         self._write(level, caller, msg, fields)
+        return True
 
     def _write(self, level: Level, caller: str, msg: str, fields: dict[str, Any]) -> None:
         named: dict[str, Any] = {}

@@ -19,13 +19,14 @@ from typing import Any, Final, NamedTuple
 
 from kvserver import errors
 from kvserver.auth.checker import Checker
-from kvserver.auth.identity import NOBODY, Identity
+from kvserver.auth.identity import NOBODY, PROBE_PASSWORD, Identity
 from kvserver.auth.method_access import METHOD_ACCESS, MethodAccess
 from kvserver.auth.store import AuthStore
 from kvserver.auth.tokens import TokenAhead
 from kvserver.member.applying.apply_loop import ApplyLoop
 from kvserver.member.reads import ReadIndexQueue
-from kvserver.observability.logs import Logger
+from kvserver.member.security_log import DENIALS, log_denied_request, log_failed_login
+from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.local_call import AnyCall, AnyStream
@@ -78,7 +79,7 @@ class Access:
         self._reads = reads
         self._apply_loop = apply_loop
         self._client_cert_auth = client_cert_auth
-        self._log = log
+        self._log = log or NULL_LOGGER
         self._tasks = CallTasks()
         self._restricted_streams: dict[asyncio.Task[Any], _RestrictedStream] = {}
         self._active_users: set[str] = set()
@@ -96,7 +97,7 @@ class Access:
         if token is None:
             token = metadata.get("authorization")
         if token is not None:
-            identity = self._resolve(str(token).removeprefix(BEARER))
+            identity = self._resolve(str(token).removeprefix(BEARER), call.remote)
             self.note_use(call.remote, identity.username)
             return identity
         # `grpcgateway-accept` marks a JSON gateway call whose certificate must be ignored.
@@ -128,7 +129,7 @@ class Access:
             store.tokens.user_of(token.removeprefix(BEARER), store.revision)
         )
 
-    def _resolve(self, token: str) -> Identity:
+    def _resolve(self, token: str, remote: Remote) -> Identity:
         store = self.store
         try:
             identity = store.tokens.resolve(token, store.revision, self._apply_loop.applied_index)
@@ -138,10 +139,33 @@ class Access:
         except TokenAhead:
             raise
         except errors.InvalidAuthToken:
-            if self._log is not None:
-                digest = hashlib.sha256(token.encode("utf-8", "surrogateescape")).hexdigest()
-                self._log.warn("invalid auth token", token_fingerprint=digest[:16])
+            digest = hashlib.sha256(token.encode("utf-8", "surrogateescape")).hexdigest()
+            self._log.warn(
+                "invalid auth token", token_fingerprint=digest[:16], remote=remote.address
+            )
             raise
+
+    # -- the security log
+
+    def log_denial(
+        self, call: AnyCall | AnyStream, error: errors.RequestError, request: Any = None
+    ) -> None:
+        """Log the `error` of a permission check, if it denies the call."""
+        if isinstance(error, DENIALS):
+            user = self.identity(call).username
+            method = "" if call.method is None else call.method.path
+            log_denied_request(self._log, user, call.remote, error, method, request)
+
+    def log_failed_login(
+        self, call: AnyCall, request: rpc_pb2.AuthenticateRequest, error: errors.RequestError
+    ) -> None:
+        """Log a rejected password, unless an administrator's tool has sent it as a probe."""
+        if request.password == PROBE_PASSWORD:
+            with suppress(errors.InvalidAuthToken):
+                if self.store.is_admin(self.identity(call).username):
+                    return
+        is_known = self.store.has_user(request.name)
+        log_failed_login(self._log, request.name, call.remote, error, is_known=is_known)
 
     # -- the rules of methods
 
@@ -161,9 +185,9 @@ class Access:
         if rule in CHECKED_BY_HANDLER:  # the most frequent case
             return
         if rule is MethodAccess.USER:
-            self.checker.permit_user(self.identity(call))
+            self._permit_user(call)
         elif rule is MethodAccess.ADMIN:
-            self.checker.permit_admin(self.identity(call))
+            self.permit_admin(call)
         elif rule is None:
             raise errors.PermissionDenied
 
@@ -183,8 +207,8 @@ class Access:
 
     def _run_now(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
         self.admit(call)
-        if len(body) > ANONYMOUS_REQUEST_BYTES_MAX and self.identity(call) is NOBODY:
-            raise errors.UserEmpty
+        if len(body) > ANONYMOUS_REQUEST_BYTES_MAX:
+            self._permit_user(call)
         return handler(call, body)
 
     async def _run_after_catch_up(
@@ -220,8 +244,7 @@ class Access:
         enabled. Call this before the message is parsed."""
         if size > ANONYMOUS_REQUEST_BYTES_MAX and self.store.is_enabled:
             await self.wait_for_token(call)
-            if self.store.is_enabled and self.identity(call) is NOBODY:
-                raise errors.UserEmpty
+            self._permit_user(call)
 
     # -- open streams (spec/watch.md A3)
 
@@ -260,22 +283,38 @@ class Access:
     def permit(self, call: AnyCall | AnyStream, request: Any) -> None:
         """Raise `RequestError` unless the caller may make `request`."""
         if self.store.is_enabled:
-            self.checker.permit(self.identity(call), request)
+            try:
+                self.checker.permit(self.identity(call), request)
+            except errors.RequestError as error:
+                self.log_denial(call, error, request)
+                raise
+
+    def _permit_user(self, call: AnyCall | AnyStream) -> None:
+        try:
+            self.checker.permit_user(self.identity(call))
+        except errors.RequestError as error:
+            self.log_denial(call, error)
+            raise
 
     def permit_admin(self, call: AnyCall | AnyStream) -> None:
         """Raise `RequestError` if authentication is enabled and the caller lacks the root role."""
-        if self.store.is_enabled:
+        try:
             self.checker.permit_admin(self.identity(call))
+        except errors.RequestError as error:
+            self.log_denial(call, error)
+            raise
 
     def permit_watch(self, call: AnyCall | AnyStream, key: bytes, range_end: bytes) -> None:
-        """Raise `RequestError` unless the caller may watch this range (spec/watch.md A1)."""
-        self.permit(call, rpc_pb2.WatchCreateRequest(key=key, range_end=range_end))
+        """Raise `RequestError` unless the caller may watch this range (spec/watch.md A1). The Watch
+        service logs a denial."""
+        request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end)
+        self.checker.permit(self.identity(call), request)
 
     def permit_lease_keys(
         self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]
     ) -> None:
         """Raise `RequestError` unless the caller may access all `keys` of a lease. `access` is
-        "read" or "write". `keys` must be sorted."""
+        "read" or "write". `keys` must be sorted. The Lease service logs a denial."""
         if self.store.is_enabled:
             self.checker.permit_keys(self.identity(call), access == "write", keys)
 

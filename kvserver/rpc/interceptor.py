@@ -141,6 +141,12 @@ class Interceptor:
         the call's token is invalid or expired."""
         return NOBODY if self._access is None else self._access.identity(call)
 
+    def log_denial(
+        self, call: AnyCall | AnyStream, error: errors.RequestError, request: Any = None
+    ) -> None:
+        if self._access is not None:
+            self._access.log_denial(call, error, request)
+
     def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
         """End `stream` when its user loses access. See `Access.end_when_revoked`."""
         if self._access is not None:

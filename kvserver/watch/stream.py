@@ -22,9 +22,9 @@ from kvserver.watch.watcher import (
     Watcher,
 )
 
-Authorize = Callable[[bytes, bytes], str | None]
-"""A function that checks whether the user may watch [key, end). It returns an error message, or
-None if the watch is allowed (spec/watch.md §6)."""
+Authorize = Callable[[bytes, bytes, bool], str | None]
+"""A function that checks whether the user may watch [key, end), and is told whether the stream has
+no watcher yet. It returns an error message, or None if the watch is allowed (spec/watch.md §6)."""
 
 BROADCAST_ID: Final = -1
 """The watch ID in responses that belong to no watcher: rejections and stream-wide progress."""
@@ -133,7 +133,8 @@ class WatchStream:
         W2)."""
         if request.start_revision < 0:
             return Compacted.message
-        reason = None if self._authorize is None else self._authorize(key, end)
+        is_first = not self.state.watchers
+        reason = None if self._authorize is None else self._authorize(key, end, is_first)
         if reason is not None:
             return reason
         if end and end != NUL and key >= end:

@@ -12,7 +12,9 @@ import pytest
 from kvserver.observability.log_queue import QueuedSink
 from kvserver.observability.logs import (
     LEVELS,
+    SOURCES_MAX,
     SUMMARY_SECONDS,
+    WARNINGS_MAX,
     JournalSink,
     Level,
     Logger,
@@ -88,6 +90,21 @@ def test_messages_below_the_configured_log_level_are_dropped() -> None:
     log.fatal("f")
     assert [json.loads(line)["level"] for line in lines] == ["warn", "error", "fatal"]
     assert set(LEVELS) == {"debug", "info", "warn", "error", "panic", "fatal"}
+
+
+def test_sources_have_separate_limits_until_there_are_too_many() -> None:
+    lines = Lines()
+    log = Logger((lines,), clock=FixedClock(NOON))
+    for source in range(10 * SOURCES_MAX):
+        for number in range(20):
+            log.warn_from(source, "denied", client=source, number=number)
+    written_count = len(lines)
+    assert written_count == (SOURCES_MAX + 1) * WARNINGS_MAX
+    log.close()
+    summaries = [json.loads(line) for line in lines if "repeated" in line]
+    assert [line["client"] for line in summaries[:-1]] == list(range(SOURCES_MAX))
+    omitted_count = sum(line["repeated"] for line in summaries)
+    assert omitted_count + written_count == 10 * SOURCES_MAX * 20
 
 
 def test_repeated_warnings_are_summarized() -> None:

@@ -204,7 +204,7 @@ def test_negative_explicit_watch_id_is_accepted(harness: HubHarness) -> None:  #
 def test_watch_create_request_is_validated_in_a_fixed_order() -> None:  # W2, §6
     checked_ranges = []
 
-    def authorize(key: bytes, end: bytes) -> str | None:
+    def authorize(key: bytes, end: bytes, is_first: bool) -> str | None:
         checked_ranges.append((key, end))
         return "no"
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import secrets
-
 from kvserver.admin.auth_status import auth_status
+from kvserver.auth.identity import PROBE_PASSWORD
 from kvserver.client import CallFailed, Client
 from kvserver.errors import AuthFailed, AuthNotEnabled, Code
 from kvserver.proto import rpc_pb2
@@ -35,7 +34,7 @@ def _checks_logins(client: Client) -> bool:
 def has_password(client: Client, user: str) -> bool:
     """Whether an existing user has a password. Needs authentication to be enabled. Raises
     `CallFailed`."""
-    return login_error(client, user, secrets.token_hex()) != NO_PASSWORD
+    return login_error(client, user, PROBE_PASSWORD) != NO_PASSWORD
 
 
 def login_error(client: Client, user: str, password: str) -> str:

@@ -339,7 +339,7 @@ class ApplyLoop:
             return
         if kind is Kind.RAISE_REVISION:
             self._hub.history_replaced()
-        times.note(kind, request, proposal, failure, is_history)
+        times.note(kind, request, user, proposal, failure, is_history)
         if failure is None and kind in LOGGED_KINDS:
             self._events.applied(kind, request, user, is_history=is_history)
 

@@ -13,6 +13,7 @@ from kvserver.apply.command import OPERATIONS, Kind
 from kvserver.apply.redacted import redacted
 from kvserver.member.proposals import Proposal
 from kvserver.member.runtime import Runtime
+from kvserver.member.security_log import log_failed_request
 
 BATCH_SIZE: Final = 8
 """The maximum number of short commands that are timed together."""
@@ -61,6 +62,7 @@ class ApplyTimes:
         self,
         kind: Kind,
         request: Any,
+        user: str,
         proposal: Proposal | None,
         error: errors.RequestError | None,
         is_history: bool,
@@ -79,14 +81,10 @@ class ApplyTimes:
             self._request_times.request(operation, True).observe(now - proposal.started_at)
         if took_seconds > self._warning_seconds:
             self._warn_of_slow_apply(kind, request, took_seconds)
-        if not is_success and not is_history:
-            self._log.warn(
-                "failed to apply request",
-                took=took_seconds,
-                request=_log_text(kind, request),
-                response="",
-                error=error.message if error else "",
-            )
+        if error is not None and not is_success and not is_history:
+            remote = None if proposal is None else getattr(proposal.waiter, "remote", None)
+            fields = {"took": took_seconds, "request": _log_text(kind, request), "response": ""}
+            log_failed_request(self._log, "failed to apply request", user, remote, error, fields)
 
     def _warn_of_slow_apply(self, kind: Kind, request: Any, took_seconds: float) -> None:
         self._counters.slow_applies += 1

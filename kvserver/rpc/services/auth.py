@@ -30,7 +30,6 @@ from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, FutureWaiter
 from kvserver.storage.mvcc.store import Store
 from kvserver.transport import Method
-from kvserver.transport.remote import Remote
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
 PREFIX = "/etcdserverpb.Auth/"
@@ -121,7 +120,12 @@ class AuthService:
             def answer() -> bytes:
                 open_to_all = kind is Kind.AUTH_STATUS
                 identity = NOBODY if open_to_all else self._access.identity(call)
-                reply = self._applier.answer(kind, request, identity)
+                try:
+                    reply = self._applier.answer(kind, request, identity)
+                except errors.RequestError as error:
+                    if not self._auth_store.is_admin(identity.username):  # else a name is unknown
+                        self._access.log_denial(call, error)
+                    raise
                 return self._header(self._store.revision) + reply
 
             return self._reads.read(call, answer)
@@ -158,7 +162,7 @@ class AuthService:
         await self._reads.readable()
         # Check the permission before hashing, so that anonymous clients can't keep the hashing
         # threads busy. It is checked again when the entry is applied.
-        self._access.checker.permit_admin(identity)
+        self._access.permit_admin(call)
         hashed = await self._hasher.run(hash_password, request.password, self._bcrypt_cost)
         request.hashedPassword = base64.b64encode(hashed).decode()
         self._propose(kind, request, call, identity)
@@ -172,7 +176,7 @@ class AuthService:
             elif kind in (Kind.AUTH_USER_ADD, Kind.AUTH_ROLE_ADD):
                 check_name(request.name)
         except errors.RequestError:
-            self._access.checker.permit_admin(identity)  # a permission error has priority
+            self._access.permit_admin(call)  # a permission error has priority
             raise
         self._proposals.propose(kind, request, call, identity)
 
@@ -184,16 +188,21 @@ class AuthService:
         request = parse(rpc_pb2.AuthenticateRequest, body)
         if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
-        self._tasks.start(call, self._authenticate, request, call.remote)
+        self._tasks.start(call, self._authenticate, call, request)
 
-    async def _authenticate(self, request: rpc_pb2.AuthenticateRequest, remote: Remote) -> bytes:
+    async def _authenticate(self, call: AnyCall, request: rpc_pb2.AuthenticateRequest) -> bytes:
         """Check a password and issue an auth token. Retry if users or roles change meanwhile."""
         store = self._auth_store
+        remote = call.remote
         while True:
             await self._reads.readable()
             async with self._logins.turn(remote.host, id(remote)):
                 revision = store.revision
-                await self._check_password(store.user(request.name), request.password)
+                try:
+                    await self._check_password(store.user(request.name), request.password)
+                except (errors.AuthFailed, NoPasswordUser) as error:
+                    self._access.log_failed_login(call, request, error)
+                    raise
             entry = internal_pb2.InternalAuthenticateRequest(
                 name=request.name, simple_token=self._random_letters()
             )

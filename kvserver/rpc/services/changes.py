@@ -84,7 +84,11 @@ class ChangesService:
     async def _answer_limited(
         self, call: AnyCall, request: changes_pb2.AuthorsRequest, identity: Identity
     ) -> bytes:
-        readable = self._access.store.user_permissions(identity).read
+        try:
+            readable = self._access.store.user_permissions(identity).read
+        except errors.RequestError as error:
+            self._access.log_denial(call, error)
+            raise
         user = identity.username
         if self._limited_lookups[user] >= LIMITED_LOOKUPS_MAX:
             raise errors.RequestError(

@@ -159,6 +159,7 @@ class LeaseService:
         self, call: AnyCall, request: rpc_pb2.LeaseGrantRequest, identity: Identity
     ) -> bytes | None:
         if not self._may_hold_leases(identity):
+            self._interceptor.log_denial(call, errors.PermissionDenied())
             raise errors.PermissionDenied
         self._propose_grant(call, request, identity)
         return None
@@ -381,7 +382,8 @@ class LeaseService:
 
     def _is_permitted(self, stream: AnyStream, lease_id: int) -> bool:
         try:
-            self._permit(stream, "write", self._state.lease_keys(lease_id))
+            if self._authorize is not None:
+                self._authorize(stream, "write", self._state.lease_keys(lease_id))
         except errors.RequestError:
             return False  # `_renew` waits for a new token, or reports the error
         return True
@@ -390,7 +392,7 @@ class LeaseService:
         """Renew a lease. Return its granted TTL, or 0 if it doesn't exist."""
         if self._authorize is not None:
             await self._interceptor.wait_for_token(stream)
-            self._authorize(stream, "write", self._state.lease_keys(lease_id))
+            self._permit(stream, "write", self._state.lease_keys(lease_id))
         while True:
             ttl = await self.renew_here(lease_id) if self._lessor.is_primary else None
             if ttl is None and self._leader is not None:
@@ -499,7 +501,11 @@ class LeaseService:
 
     def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
         if self._authorize is not None:
-            self._authorize(call, access, keys)
+            try:
+                self._authorize(call, access, keys)
+            except errors.RequestError as error:
+                self._interceptor.log_denial(call, error)
+                raise
 
 
 def _retrieve_error(task: asyncio.Task[bytes]) -> None:

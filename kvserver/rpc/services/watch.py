@@ -142,13 +142,17 @@ class WatchService:
     def _resume_later(self, seconds: float, state: StreamState) -> None:
         self._runtime.loop.call_later(seconds, self._resume, state)
 
-    def _refusal(self, stream: AnyStream, key: bytes, end: bytes) -> str | None:
+    def _refusal(self, stream: AnyStream, key: bytes, end: bytes, is_first: bool) -> str | None:
         """Return an error message, or None if the stream's user may watch [key, end)."""
         if self._authorize is None:
             return None
         try:
             self._authorize(stream, key, end)
         except RequestError as error:
+            # Keydeck's tools try to add a watch of all keys to each replay of the history.
+            if is_first or (key, end) != (b"\0", b"\0"):
+                request = rpc_pb2.WatchCreateRequest(key=key, range_end=end)
+                self._interceptor.log_denial(stream, error, request)
             name = _CODE_NAMES.get(error.code, "Unknown")
             return f"rpc error: code = {name} desc = {error.message}"
         return None

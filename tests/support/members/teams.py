@@ -56,7 +56,7 @@ class Teams:
             return json.load(connection.getresponse())
 
     def log(self, member: int = 0) -> list[dict[str, Any]]:
-        lines = self.members[member].log().splitlines(keepends=True)
+        lines = self.members[member].log_path.read_text().splitlines(keepends=True)
         return [json.loads(line) for line in lines if line.startswith("{") and line.endswith("\n")]
 
 

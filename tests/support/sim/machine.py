@@ -128,6 +128,10 @@ class Log:
 
     debug = warn = fatal = info
 
+    def warn_from(self, source: object, msg: str, **fields: Any) -> bool:
+        self.warn(msg, **fields)
+        return True
+
     def error(self, msg: str, **fields: Any) -> None:
         self.info(msg, **fields)
         assert msg != "cancelling a watch that failed", fields
