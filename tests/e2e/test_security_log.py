@@ -149,7 +149,10 @@ def test_probes_and_ordinary_commands_log_no_denial(teams: Teams, user: str) -> 
     flags = [f"--endpoints={teams.members[0].endpoint}", f"--user={user}:{PASSWORD}"]
     flags += ["--command-timeout=60s", "--dial-timeout=60s"]
     with logged(teams) as lines:
-        for command in (f"put /{user}/a 1", f"log --prefix /{user}/", "endpoint health"):
+        # The newest change is outside the team's prefix, so `log` tries to watch all keys.
+        teams.client(user).put(f"/{user}/a", "")
+        teams.root.put("/newest", "")
+        for command in (f"log --prefix /{user}/", "endpoint health"):
             assert call(*flags, *command.split()).code == 0
         assert "quorum" in call(*flags, "doctor").out.lower()
         with pytest.raises(CallFailed, match="permission denied"):  # as the client tests a member
