@@ -137,11 +137,14 @@ class KVService:
     def put(self, call: AnyCall, body: bytes) -> None:
         # Hot path, like `range_`: keep it minimal.
         request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
+        identity = NOBODY
         if self._is_space_short():
-            self._quota.check(put_cost(request), self._access.identity(call).username)
+            identity = self._access.identity(call)
+            self._quota.check(put_cost(request), identity.username)
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
-        identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
+        if identity is NOBODY and self._auth.is_enabled:
+            identity = self._access.identity(call)
         self._proposals.propose(Kind.PUT, request, call, identity)
 
     def delete_range(self, call: AnyCall, body: bytes) -> None:
