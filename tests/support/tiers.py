@@ -32,7 +32,7 @@ PARTS = {
     "release": "`make dist`, its files, and installations from a checkout",
     "chaos": "faults in clusters of real processes under load, and etcd's robustness suite",
     "planted-bugs": "bugs that the simulator and the models must find, and the Spin model of Raft",
-    "host": "namespaces, mounts, files of other users, nginx, PostgreSQL and Dex",
+    "host": "namespaces, mounts, files of other users, nginx, PostgreSQL, Patroni and Dex",
     "first-year": "the production guide, from `init` to the loss of all machines, under systemd",
     "on-call": "the alert rules, and a drill of faults with Prometheus, on Keydeck and on etcd",
     "guides": "the examples of the documentation",
