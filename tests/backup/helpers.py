@@ -128,6 +128,7 @@ class UnreliableSource(Source):
 
     fails_snapshots = fails_leases = False
     finds_leases = True
+    unanswered_lease = 0
 
     def __init__(self, client: Client, **limits: Any) -> None:
         super().__init__(client, **limits)
@@ -143,6 +144,8 @@ class UnreliableSource(Source):
     def get_lease(self, lease: int) -> rpc_pb2.LeaseTimeToLiveResponse:
         if self.fails_leases:
             raise BackupError("the lease can't be read")
+        if lease == self.unanswered_lease:
+            return rpc_pb2.LeaseTimeToLiveResponse()  # as from a member that lags
         return super().get_lease(lease if self.finds_leases else 404)
 
     def watch(self, start_revision: int, *, fragments: bool) -> Any:

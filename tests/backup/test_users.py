@@ -70,6 +70,29 @@ def test_restored_password_is_that_of_its_moment_or_none(seed: int, tmp_path: Pa
     assert 3 in kept and kept[-1] == 0
 
 
+@pytest.mark.parametrize("is_turned_on", [False, True])
+def test_authentication_is_on_if_it_may_have_been_on(is_turned_on: bool, tmp_path: Path) -> None:
+    """The backup knows only that the setting has changed between the seconds 10 and 20."""
+    target = open_target(str(tmp_path))
+    name = write_series(target, T, range(2, 3), snapshots=[2])
+    samples = [
+        (AuthVersion(3, not is_turned_on), Point(0, 0), Point.at(2, T)),
+        (AuthVersion(4, is_turned_on), Point.at(2, T + 10), Point.at(2, T + 20)),
+    ]
+    for number, (version, since, until) in enumerate(samples):
+        now = UsersState(name, 0, version)
+        users = Users.of(version, [User(name=b"root", roles=[b"root"])], [])
+        format.write_users(target, UsersFile(2 * number, now, since, until), users)
+        format.write_users(target, UsersFile(2 * number + 1, now, is_copy=True), users)
+    [series] = read_catalog(target).series.values()
+    format.write_head(target, series.origin, replace(series.head, time=T + 30, users_files=4))
+
+    for second, is_enabled in (5, not is_turned_on), (15, True), (25, is_turned_on):
+        moment = read_catalog(target).find(time=T + second)
+        with snapshot_file(moment) as (path, _), open_snapshot_file(path) as opened:
+            assert users_in(opened.image).version.is_enabled == is_enabled, second
+
+
 @pytest.mark.parametrize(
     ("series", "reported_change"),
     [

@@ -169,7 +169,14 @@ def test_settings_of_a_restored_cluster_win_over_later_changes_of_the_old_one() 
 
 @pytest.mark.parametrize(
     ("voter_lists", "required"),
-    [(["a"], ""), (["ab", ""], ""), (["b"], "b"), (["abc"], "bc"), (["a", "abcd"], "bcd")],
+    [
+        (["a"], ""),
+        (["ab", ""], ""),
+        (["b"], "b"),
+        (["abc"], "bc"),
+        (["a", "abcd"], "bcd"),
+        (["ade", "abc"], "bcde"),
+    ],
 )
 def test_silent_majority_must_be_named_as_lost(voter_lists: list[str], required: str) -> None:
     require_lost(voter_lists, "a", list(required))

@@ -79,6 +79,14 @@ def test_new_member_waits_until_it_reaches_more_than_half_of_the_voters(size: in
         scripted.until(lambda: machine.has_served)
 
 
+def test_disk_of_an_earlier_refill_is_refilled_when_it_comes_back() -> None:
+    """Each refill needs a new generation, or the others couldn't tell the two disks apart."""
+    with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
+        schedules.lose_disk(scripted, scripted.machines[2])
+        assert not schedules.disk_that_comes_back_next_to_a_lagging_member(scripted)
+        assert scripted.machines[2].refills == 3
+
+
 def test_disk_that_comes_back_claims_no_knowledge_of_the_users_last_use() -> None:
     with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
         machine = scripted.machines[0]

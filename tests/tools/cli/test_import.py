@@ -125,6 +125,18 @@ def test_export_of_one_folder_does_not_prune_a_small_neighbor(client, kvctl, don
     assert "1 deleted" in done("import", f"--prune={prod}", "--yes", stdin=data)
 
 
+@pytest.mark.parametrize("neighbor", ["/w/db/a", "/w/zoo/a"])
+def test_obsolete_key_does_not_hide_the_deletion_of_a_neighbor(client, kvctl, done, neighbor):
+    for key in ("/w/web/a", "/w/web/b", "/w/web/c"):
+        client.put(key, "1")
+    data = done("export", "/w/web/").encode()
+    for key in (neighbor, "/w/web/obsolete"):
+        client.put(key, "1")
+    refused = kvctl("import", "--prune=/w/", "--yes", stdin=data)
+    assert refused.code and "the file describes only /w/web/." in refused.err
+    assert neighbor in contents(client)
+
+
 def test_export_without_keys_does_not_replace_a_file(client, kvctl, done, tmp_path) -> None:
     path = tmp_path / "keys.yaml"
     done("export", "/app/", f"--output={path}")

@@ -51,6 +51,7 @@ def test_list_becomes_numbered_keys(client, imported) -> None:
         ([{"url": "a"}, {"url": "b"}], [{"url": "b"}], "/app/list/1/url"),
         ([{"url": "a", "w": 1}, {"url": "b"}], [{"url": "b"}, {"url": "a"}], "/app/list/0/w"),
         (["a"], [], "/app/list/0"),
+        (list(range(10)), list(range(9)), "/app/list/9"),
         (list(range(12)), list(range(11)), "/app/list/11"),
         ([["a", "b"]], [["a"]], "/app/list/0/1"),
     ],

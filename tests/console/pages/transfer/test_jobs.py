@@ -9,7 +9,7 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import localtime, now
 
-from console.cluster_api import OutcomeUnknown, Reader, Unreachable
+from console.cluster_api import OutcomeUnknown, Reader, Unreachable, Writer
 from console.cluster_api.client_pool import clients
 from console.domain.byte_text import show
 from console.jobs import worker
@@ -101,6 +101,29 @@ def test_resumed_job_is_undone_completely_from_either_result(
         assert sorted(listed(undo, prefix)) == list("abcdx")
     apply(as_editor, undo)
     assert values(prefix) == before
+
+
+def test_accepted_change_of_a_key_does_not_hide_its_next_change(
+    as_editor, put, prefix, page, monkeypatch
+) -> None:
+    def numbers_of_unticked(preview) -> list[str]:
+        return [box["value"] for box in select(preview, "[name=ticked]:not([checked])")]
+
+    def resume():
+        job = Job.objects.filter(lane=Job.Lane.KEYS).latest("pk")
+        return follow(as_editor, as_editor.get(reverse("key_job", args=["one", job.pk])), "Resume")
+
+    apply_with(as_editor, page, monkeypatch, refuse)
+    put("d", b"first edit")
+    preview = resume()
+    [edited] = numbers_of_unticked(preview)
+    with monkeypatch.context() as patch:
+        patch.setattr(Writer, "txn", lambda *_: refuse(None))
+        apply(as_editor, preview, ticked=[*fields_of(preview)["ticked"], edited])
+
+    put("d", b"second edit")
+    apply(as_editor, resume())
+    assert values(prefix) == dict.fromkeys([b"a", b"b", b"c"], b"old") | {b"d": b"second edit"}
 
 
 def test_undo_of_a_job_resumed_after_a_compaction_says_only_that_it_is_partial(
