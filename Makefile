@@ -18,7 +18,7 @@ BIOME := $(PY) -m tests.support.programs.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run cluster test test-newest-python test-integration test-system check docs reference format lock \
+.PHONY: help run cluster test test-newest-python installation test-integration test-system check docs reference format lock \
   compile bench bench-console bench-kubernetes chaos robustness soak differential takeover sim fuzz proto image dist manifests screenshots clean
 
 help: ## List the targets; their options are described in the Makefile
@@ -54,25 +54,28 @@ cluster: $(RUN_STAMP) ## The same with three members (MEMBERS=5 for five)
 	@$(PY) manage.py serve --members $(or $(MEMBERS),3) $(ARGS)
 
 # See tests/README.md. ARGS="-k lease tests/raft" selects, as in pytest, and ARGS="-n 0"
-# runs in one process. Many tests wait for servers, so there are more processes than a laptop has cores.
-PYTEST = $(PY) $(if $(COVERAGE),-m slipcover) -m pytest --durations=20 --dist=loadfile --no-loadscope-reorder
+# runs in one process. Many tests wait for servers, so there are more processes than a small machine has cores.
+PYTEST = $(PY) $(if $(COVERAGE),-m slipcover) -m pytest --dist=loadfile --no-loadscope-reorder
 # These tiers start Keydeck's programs from a compiled wheel of the checkout, or from WHEEL=file.
 PREPARE = KEYDECK_WHEEL="$(abspath $(WHEEL))" $(PY) -m tests.support
 INSTALLED = KEYDECK_WHEEL="$(abspath $(WHEEL))" KEYDECK_PROGRAMS="$(CURDIR)/build/installation/bin"
 
 # COVERAGE=1 lists the lines that no test runs. The members' logs don't fit into a /tmp in memory.
 test: export TMPDIR := $(or $(TMPDIR),/var/tmp)
-test: $(STAMP) ## Run the tests that need only Python (about seven minutes)
+test: $(STAMP) ## Run the quick tests, which need only Python
 	$(if $(ARGS),,@$(PY) -m tests.support.room)
-	$(PYTEST) -n 4 $(ARGS)
+	$(PYTEST) -n 3 $(ARGS)
 
-# Downloads that Python from conda-forge.
+# Downloads that Python from conda-forge. TARGETS="test test-integration" runs both tiers.
 test-newest-python: $(STAMP) ## Run `make test` with the newest supported Python
 	python=$$($(PY) -c 'from tests.support.programs import tools; print(tools.newest_python())') \
-	  && $(MAKE) --no-print-directory test PYTHON="$$python" VENV=build/newest-python
+	  && $(MAKE) --no-print-directory $(or $(TARGETS),test) PYTHON="$$python" VENV=build/newest-python
 
-test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 15 minutes)
+# What the integration tier needs: etcd, other programs, and build/installation.
+installation: $(STAMP)
 	$(PREPARE) integration
+
+test-integration: installation ## Run the slower tests, also with etcd, Chromium and compiled programs
 	$(INSTALLED) $(PYTEST) -n 4 --tier=integration $(ARGS)
 
 # PARTS="release chaos" chooses among the parts in tests/support/tiers.py. Those in ALONE need the
@@ -86,12 +89,13 @@ test-system: $(STAMP) ## Run the remaining tests, as root on a disposable machin
 	  test -z "$$failed" || { echo "These parts failed:$$failed"; exit 1; }
 
 # ARGS names the files for ruff, as in `make format`.
+MYPY_CACHE := .mypy_cache
 check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
 	$(VENV)/bin/ruff format --check $(or $(ARGS),.)
 	$(VENV)/bin/ruff check $(or $(ARGS),.)
 	$(BIOME) format
-	$(VENV)/bin/mypy --platform linux
-	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin
+	$(VENV)/bin/mypy --platform linux --cache-dir $(MYPY_CACHE)/linux
+	$(VENV)/bin/mypy --platform darwin --cache-dir $(MYPY_CACHE)/darwin
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
 	$(VENV)/bin/deptry kvserver console
 	@$(MAKE) --no-print-directory docs ARGS=

@@ -11,7 +11,7 @@ concurrency:
 jobs:
   integration:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     container:
       image: debian:12 # Ubuntu has Chromium only as a snap
       options: --init
