@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parent.parent
 DIRECTORIES = ("bench", "console", "deploy", "docs", "kvserver", "static", "templates", "tests")
 TEXT_SUFFIXES = {".py", ".md", ".html", ".css", ".js", ".proto", ".yaml", ".txt"}

@@ -76,6 +76,7 @@ def test_unknown_guide_lists_the_choices(words: list[str], error: str) -> None:
     assert result.err.startswith(f"Error: {error}")
 
 
+@pytest.mark.integration
 def test_fatal_error_of_the_server_names_a_guide(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     (tmp_path / "member" / "keydeck.format").write_text("999")

@@ -72,6 +72,7 @@ def test_resources_page_has_every_described_field() -> None:
     assert absent(fields, "custom-resources") <= {"openAPIV3Schema", "items"}
 
 
+@pytest.mark.integration
 def test_metrics_page_has_every_metric(db) -> None:
     pattern = r'\(\s*"((?:etcd|grpc|keydeck|process)_[a-z_]+)",'
     sources = "kvserver/http/metrics/*.py", "kvserver/operator/*.py", "console/web/probes.py"

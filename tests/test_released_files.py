@@ -44,6 +44,8 @@ from tests.fixtures.releases import (
 )
 from tests.support.programs.etcd_binaries import REPOSITORY
 
+pytestmark = pytest.mark.integration
+
 WITHOUT_BACKUP = {"e3f63ad7", "48ab9e6"}
 
 

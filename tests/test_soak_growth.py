@@ -22,6 +22,7 @@ def test_leak_is_named() -> None:
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("period", [7, 30, 36, 41, 50, 60, 80])
 @pytest.mark.parametrize("height", [100, 300])
 def test_sawtooth_grows_only_with_a_leak(period: int, height: int) -> None:

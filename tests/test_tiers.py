@@ -8,13 +8,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 
 from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.tiers import PARTS
 
 SAMPLE = """
-import os, threading
+import os, subprocess, sys, threading
 import pytest
 from django.conf import settings
 from tests.support.programs.etcd_binaries import etcd_release
@@ -29,6 +30,9 @@ def test_unmarked_use_of_etcd():
 
 def test_default_limit(request):
     assert request.node.get_closest_marker("timeout").args[0] > 0
+
+def test_busy_child():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 1.2: pass"])
 
 @pytest.mark.timeout(1)
 def test_hang():
@@ -50,6 +54,7 @@ CONTRIBUTORS_VARIABLES = {
 }
 
 
+@pytest.mark.integration
 def test_fast_tier_cleans_the_environment_and_fails_tests_that_hang_or_need_etcd(
     tmp_path: Path,
 ) -> None:
@@ -73,10 +78,13 @@ def test_fast_tier_cleans_the_environment_and_fails_tests_that_hang_or_need_etcd
         "environment": "PASSED",
         "unmarked_use_of_etcd": "FAILED",
         "default_limit": "PASSED",
+        "busy_child": "PASSED",
         "hang": "FAILED",
         "sweep[1]": "PASSED",
     }, output
     assert "2 deselected" in output
+    assert re.search(r"^fast tier: \d+ s", output, re.MULTILINE)
+    assert re.search(r"consider the integration tier: \S*::test_busy_child$", output, re.MULTILINE)
     assert "therefore the marker `integration`" in output
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvserver.admin.batches import OPS_MAX, Change, halves, transactions
 
 
@@ -39,6 +41,7 @@ def test_oversized_folder_fills_transactions_and_deletes_last() -> None:
     assert list(transactions(deleted + written)) == [written[:-1], written[-1:] + deleted]
 
 
+@pytest.mark.integration
 def test_deeply_nested_folders_are_cut() -> None:
     changes = puts(*("a/" * depth + "key" for depth in range(1200)))
     assert [change for batch in transactions(changes) for change in batch] == changes

@@ -16,6 +16,8 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.defragment import DefragmentJob
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 VALUE_BYTES = 100_000
 QUOTA_BYTES = 4_000_000
 LIMITS = WorkLimits(

@@ -11,6 +11,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.hash_job import BackendHash
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 REQUESTS = 300
 """More requests than LMDB's 126 reader slots."""
 

@@ -24,6 +24,8 @@ from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.in_process import running
 from tests.support.tiers import require_root
 
+pytestmark = pytest.mark.integration
+
 SERVICE_USER = (4711, 4712)
 
 
@@ -111,7 +113,6 @@ async def test_member_that_is_being_repaired_is_not_converted(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("is_from_etcd", [False, True])
-@pytest.mark.integration
 async def test_member_starts_after_a_kill_at_any_step_of_converting_etcds_data_directory(
     is_from_etcd: bool, tmp_path: Path
 ) -> None:

@@ -18,6 +18,8 @@ from tests.support.members.in_process import Member, running
 from tests.support.members.servers import wait_until
 from tests.support.storage.database_files import flip_bit
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60
 ALL = {"key": b"\0", "range_end": b"\0"}
 

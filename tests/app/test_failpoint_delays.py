@@ -12,6 +12,8 @@ from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 WAIT_SECONDS_MAX = 60
 """A timeout that only ends a test that hangs."""
 

@@ -20,6 +20,8 @@ from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.in_process import Lines, config, running
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60
 
 

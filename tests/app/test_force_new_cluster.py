@@ -18,6 +18,8 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 OWN, SECOND, THIRD = 1, 2, 3
 ADD, ADD_LEARNER = ConfChangeType.ADD_NODE, ConfChangeType.ADD_LEARNER_NODE
 REMOVE = ConfChangeType.REMOVE_NODE

@@ -16,6 +16,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 
 async def raise_alarm(member: Member, kind: "rpc_pb2.AlarmType") -> None:
     await member.maintenance.Alarm(

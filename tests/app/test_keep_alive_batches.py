@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import h2.events
+import pytest
 
 from kvserver.proto import rpc_pb2
 from kvserver.transport.grpc.framing import MessageReader
 from tests.support.members.in_process import running
 from tests.transport.running import H2Client, message
+
+pytestmark = pytest.mark.integration
 
 TTLS = {1: 600, 2**63 - 1: 700, -5: 800}
 

@@ -24,6 +24,8 @@ from kvserver.storage.mvcc.revision import revision_key
 from tests.support.members.in_process import Member, running
 from tests.support.storage.database_files import flip_bit, lose_record, zero_page
 
+pytestmark = pytest.mark.integration
+
 PUBLISHED = Listed(1, ("http://m:2380",), "m", ("http://m:2379",))
 DAMAGE: dict[str, Callable[[Path], None]] = {
     "none": lambda path: None,

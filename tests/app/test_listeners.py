@@ -81,6 +81,7 @@ async def status_at(url: str, ca: Path) -> int | None:
     return int(status)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("listen", "reachable"),
     [
@@ -186,6 +187,7 @@ def test_member_enforces_the_allowed_certificate_names_from_its_config_file(tmp_
         complete(read_file(str(path)).values)
 
 
+@pytest.mark.integration
 async def test_listener_admits_only_clients_with_allowed_names(tmp_path: Path) -> None:
     authority = Authority()
     cert, key = authority.issue("m", "127.0.0.1").write(tmp_path, "m")
@@ -241,6 +243,7 @@ def test_authority_on_both_ports_admits_clients_as_peers_unless_names_are_restri
     assert listeners(found, Lines()).admits_clients_as_peers() == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_peer_certificate_named_like_its_ca_is_a_problem_only_on_a_tls_port(
     tmp_path: Path, scheme: str

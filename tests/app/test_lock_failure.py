@@ -15,6 +15,8 @@ from kvserver.rpc.concurrency.local_client import LocalClient
 from tests.support.grpc_stubs import LockStub
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 
 async def test_lock_is_released_if_the_read_after_waiting_for_it_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

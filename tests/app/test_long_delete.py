@@ -13,6 +13,8 @@ from kvserver.proto import rpc_pb2
 from tests.support.members.fake_member import until
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 KEYS = [b"k%04d" % number for number in range(2000)]
 ALL = {"key": b"k", "range_end": b"l"}
 DELETE = rpc_pb2.DeleteRangeRequest(**ALL)

@@ -10,6 +10,8 @@ import pytest
 from kvserver.proto import rpc_pb2
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 
 async def test_status_alarms_hashes_and_defragmentation_work_on_an_empty_member(
     tmp_path: Path,

@@ -15,6 +15,8 @@ from kvserver.storage.datadir import DataDirLocked
 from tests.support import grpc_stubs
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 
 async def refused(call: grpc.aio.UnaryUnaryCall) -> tuple[grpc.StatusCode, str]:
     with pytest.raises(grpc.aio.AioRpcError) as caught:

@@ -162,6 +162,7 @@ def test_member_refuses_to_join_with_an_incompatible_version_or_too_many_learner
             assert join("b", cluster, None, learners_max=1).member_id == 1
 
 
+@pytest.mark.integration
 def test_joining_member_retries_while_its_peers_reject_it() -> None:
     answers: dict[str, object] = {"/version": {"etcdcluster": "3.7.0"}}
     with other_member(answers, rejections=2) as url:
@@ -269,6 +270,7 @@ def test_force_new_cluster_ignores_a_proxy_that_closes_the_connection() -> None:
         closer.join()
 
 
+@pytest.mark.integration
 async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> None:
     """The start fails because the cluster already lists the member with client URLs (§2.1)."""
     async with running(tmp_path) as member:
@@ -283,6 +285,7 @@ async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> N
     await asyncio.to_thread(refuse_if_bootstrapped, known.id, cluster, [url], None)  # no response
 
 
+@pytest.mark.integration
 async def test_member_publishes_its_name_and_urls_later_if_the_leader_rejects_proposals(
     tmp_path: Path,
 ) -> None:

@@ -18,7 +18,8 @@ from kvserver.storage.member_record import RECORD_NAMES, Peer, read_record, writ
 from kvserver.tools.kvutl.check import SELF_REPAIR
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.in_process import running
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 VOTER = Peer(1, ("http://127.0.0.1:1",), is_learner=False)
 LEARNER = VOTER._replace(is_learner=True)
@@ -67,7 +68,7 @@ def expect_remedy(directory: Path, expected: remedy.Remedy, *flags: str) -> None
     assert last["guide"] == guides.command(expected.guide)
 
 
-@pytest.mark.parametrize(("others", "expected"), sampled(CASES))
+@pytest.mark.parametrize(("others", "expected"), CASES)
 def test_damaged_member_names_the_remedy_for_its_recorded_peers(
     tmp_path: Path, others: tuple[Peer, ...] | None, expected: remedy.Remedy
 ) -> None:
@@ -88,7 +89,6 @@ def test_check_names_the_remedy_for_the_recorded_peers(
     assert (SELF_REPAIR if expected is remedy.REPLACE else expected).text in capsys.readouterr().out
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("pattern", ["wal/*.wal", "snap/db"])
 def test_only_member_with_a_ruined_file_can_be_salvaged(tmp_path: Path, pattern: str) -> None:
     asyncio.run(write_member(tmp_path, ()))

@@ -23,6 +23,8 @@ from tests.support.members.in_process import running
 from tests.support.programs.etcd_binaries import etcd_release
 from tests.support.storage.snapshots import PEER, etcdutl, restore_arguments, run_tool
 
+pytestmark = pytest.mark.integration
+
 KEEP = "--keep-revisions"
 BUMP = ("--bump-revision=1000", "--mark-compacted")
 
@@ -100,7 +102,6 @@ async def test_founded_or_elected_member_has_no_digest(snapshots, tmp_path: Path
     assert digest_of(tmp_path / "elected") == 0
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("flags", [(), BUMP])
 async def test_kvutl_and_etcdutl_give_the_same_digest(snapshots, tmp_path: Path, flags) -> None:
     arguments = restore_arguments(snapshots[-1], tmp_path / "etcdutl")

@@ -20,6 +20,8 @@ from tests.support import grpc_stubs
 from tests.support.access.certificates import Authority
 from tests.support.members.in_process import Lines, Member, config, running
 
+pytestmark = pytest.mark.integration
+
 LIFECYCLE_MESSAGES = (
     "starting an etcd server",
     "configuring peer listeners",

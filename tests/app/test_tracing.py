@@ -15,6 +15,8 @@ from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 EXPORT = "opentelemetry.proto.collector.trace.v1.TraceService"
 TRACE_ID, PARENT_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 SAMPLED = [("traceparent", f"00-{TRACE_ID}-{PARENT_ID}-01")]

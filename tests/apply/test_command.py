@@ -78,6 +78,7 @@ def test_request_field_numbered_above_the_header_field_is_encoded_after_the_head
     assert decode_command(data, 1)[0] is Kind.CLUSTER_VERSION_SET
 
 
+@pytest.mark.integration
 @given(st.integers(2**14, 2**64 - 1), st.binary(max_size=20_000), st.integers(0, 1))
 def test_command_with_any_id_and_body_round_trips(
     request_id: int, value: bytes, lease: int
@@ -98,6 +99,7 @@ names = st.sampled_from(["", "u", "é", "n" * 110, "n" * 130])
 auth_revisions = st.integers(1, 2**64 - 1)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(request_ids, names, auth_revisions), min_size=2, max_size=5))
 def test_reused_header_encoder_writes_the_same_bytes_as_protobuf(
     headers: list[tuple[int, str, int]],
@@ -110,6 +112,7 @@ def test_reused_header_encoder_writes_the_same_bytes_as_protobuf(
         assert encoder.encode(request_id, name, revision) == expected.SerializeToString()
 
 
+@pytest.mark.integration
 @given(
     request_ids,
     names,
@@ -155,6 +158,7 @@ def test_negative_varints_take_ten_bytes() -> None:
     assert varint(-1) == b"\xff" * 9 + b"\x01"
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=40), st.binary(max_size=12))
 def test_put_entry_is_decoded_to_the_same_request_as_by_the_protobuf_library(
     body: bytes, header: bytes
@@ -192,6 +196,7 @@ def test_v2_request_of_any_method_is_not_mistaken_for_a_v3_request(method: str) 
 HEADER_PIECES = [b"\x12\x03amy", b"\x12\x01\xff", b"\x12\x00", b"\x18\x07", b"\x08\x05", b"\x12"]
 
 
+@pytest.mark.integration
 @given(st.lists(st.sampled_from(HEADER_PIECES) | st.binary(max_size=3), max_size=4))
 def test_user_of_a_put_is_decoded_alike_wherever_the_header_is(pieces: list[bytes]) -> None:
     """Only an entry that begins with its operation is decoded without the protobuf library."""

@@ -18,6 +18,8 @@ from kvserver.proto.election_pb2 import LeaderRequest
 from tests.support.access.session import SHORT, AuthSession, Caller, Refusal
 from tests.support.members.servers import ServerProcess, wait_until
 
+pytestmark = pytest.mark.integration
+
 READ, WRITE = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
 EMPTY, DENIED = "user name is empty", "permission denied"
 FAILED = "authentication failed, invalid user ID or password"

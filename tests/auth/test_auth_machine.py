@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -16,6 +17,8 @@ from kvserver.auth.tokens import SimpleTokens
 from kvserver.proto import rpc_pb2
 from tests.auth.fakes import DictTables, FakeClock, make_store, permission
 from tests.support.access.model import AuthModel, Refused
+
+pytestmark = pytest.mark.integration
 
 users = st.sampled_from(["root", "u", "v", ""])
 roles = st.sampled_from(["root", "r", "s", ""])

@@ -231,6 +231,7 @@ async def test_cancelled_login_is_not_proposed(served: Served, is_hashing: bool)
     assert kinds == [Kind.AUTHENTICATE] and not served.store.has_user("new")
 
 
+@pytest.mark.integration
 async def test_many_logins_at_once_all_succeed(served: Served) -> None:
     tokens = await asyncio.gather(*(served.token("u") for _ in range(300)))
     assert len(set(tokens)) == 300

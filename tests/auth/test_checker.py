@@ -279,6 +279,7 @@ def required_by_leaves(request: Any) -> Iterator[RequiredPermission]:
                 yield True, key, b""
 
 
+@pytest.mark.integration
 @given(txns, st.lists(st.tuples(st.integers(0, 2), keys, ends), max_size=4))
 def test_transaction_is_allowed_if_all_its_operations_are_allowed(
     request: Any, grants: list[tuple[int, bytes, bytes]]
@@ -309,6 +310,7 @@ def user_with(kinds: list[int | None]) -> AuthSetup:
     return AuthSetup([permission(READ, b"unused"), *grants])
 
 
+@pytest.mark.integration
 @given(permission_of_each_key, st.sets(keys, max_size=3))
 def test_check_of_two_keys_of_a_lease_gives_the_same_result_as_checking_every_key(
     kinds: list[int | None], unattached: set[bytes]
@@ -326,6 +328,7 @@ def test_check_of_two_keys_of_a_lease_gives_the_same_result_as_checking_every_ke
         assert allows(setup, request) is all(permissions.allows(*item) for item in required)
 
 
+@pytest.mark.integration
 @given(keys, keys, keys | st.none(), st.integers(0, 2), st.booleans())
 def test_plain_requests_require_the_same_permissions_as_their_protobuf_messages(
     compared: bytes, changed: bytes, read: bytes | None, lease: int, is_delete: bool

@@ -11,6 +11,8 @@ from kvserver.auth.user_permissions import UserPermissions
 from tests.auth.fakes import permission
 from tests.support.access.model import AuthModel
 
+pytestmark = pytest.mark.integration
+
 KeyRange = tuple[bytes, bytes]
 POINT, OPEN = b"", b"\x00"
 

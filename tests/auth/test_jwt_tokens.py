@@ -90,6 +90,7 @@ def refused(tokens: Tokens, token: str) -> bool:
     return False
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "key"),
     [
@@ -161,6 +162,7 @@ def test_missing_and_invalid_claims_are_rejected(make: Make, claims: dict[str, A
     assert refused(tokens, jwt.encode(claims, SECRET, "HS256"))
 
 
+@pytest.mark.integration
 def test_jwt_signed_with_another_algorithm_is_rejected(make: Make, files: dict[str, bytes]) -> None:
     # `alg: none`, another hash size, and the public key used as an HMAC secret.
     tokens = make("jwt,sign-method=RS256,pub-key=rsa.pub,priv-key=rsa")
@@ -181,6 +183,7 @@ def test_jwt_signed_with_another_algorithm_is_rejected(make: Make, files: dict[s
         assert refused(tokens, malformed)
 
 
+@pytest.mark.integration
 def test_member_with_only_the_public_key_can_verify_a_jwt(make: Make) -> None:
     signer = make("jwt,sign-method=RS256,pub-key=rsa.pub,priv-key=rsa")
     verifier = make("jwt,sign-method=RS256,pub-key=rsa.pub")
@@ -215,6 +218,7 @@ def test_cache_of_verified_jwt_signatures_is_bounded(
         assert len(tokens._verified_tokens) <= 3
 
 
+@pytest.mark.integration
 def test_cached_jwt_is_resolved_like_one_that_is_verified_again(
     make: Make, now: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

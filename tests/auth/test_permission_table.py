@@ -26,6 +26,8 @@ from tests.auth.permission_table import (
 from tests.support.access.session import METHODS, SHORT, AuthSession, Caller
 from tests.support.members.servers import ServerProcess
 
+pytestmark = pytest.mark.integration
+
 AUTH_TEXTS = {EMPTY, DENIED, "invalid auth token", "revision of auth store is old"}
 SLOW_FOR_ROOT = {"Election/Observe"}
 """Methods that only respond to root when there is something to observe."""

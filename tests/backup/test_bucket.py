@@ -132,6 +132,7 @@ def store(monkeypatch):
         server.shutdown()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_locked", [True, False], ids=["object-lock", "no-checksums"])
 @pytest.mark.parametrize("content", [b"", SMALL, LARGE], ids=["empty", "small", "large"])
 def test_object_is_written_overwritten_and_deleted(store: Store, is_locked, content) -> None:
@@ -176,6 +177,7 @@ def test_unrelated_refusal_does_not_turn_on_checksums(store: Store) -> None:
     target.write("name", io.BytesIO(SMALL))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("status", [400, 403, 501])
 @pytest.mark.parametrize(
     "operation",
@@ -195,6 +197,7 @@ def test_error_has_the_servers_explanation(store: Store, operation, status: int)
     assert str(raised.value).endswith(": the server answers Refused: The key 'k' is disabled.")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("message", "shown"),
     [

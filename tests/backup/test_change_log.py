@@ -25,6 +25,8 @@ from kvserver.proto import changes_pb2
 from tests.backup.fakes import FakeTarget
 from tests.backup.helpers import write_series
 
+pytestmark = pytest.mark.integration
+
 EVERYTHING = prefix_range(b"")
 START = 1_800_000_000
 

@@ -39,6 +39,8 @@ from tests.support.programs.advice import without_advice
 from tests.support.programs.s3 import READER, WRITER, S3Server, running_s3, variables
 from tests.tools.cli.calling import Result, call
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
@@ -188,7 +190,6 @@ def test_other_commands_do_not_load_the_backup_library() -> None:
     assert not {"kvserver.backup", "obstore"} & set(modules)
 
 
-@pytest.mark.integration
 def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp_path) -> None:
     url, address = s3.url("cluster/one"), f"127.0.0.1:{free_port()}"
     target, credentials = open_target(url, WRITER), variables(WRITER)
@@ -241,7 +242,6 @@ def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp
     assert len(read_catalog(target).series) == 1 and not any(target.list("changes"))
 
 
-@pytest.mark.integration
 def test_runner_exits_with_advice_if_its_only_member_starts_empty(tmp_path: Path) -> None:
     done("backup", "init", url := str(tmp_path / "backup"))
     with (
@@ -256,7 +256,6 @@ def test_runner_exits_with_advice_if_its_only_member_starts_empty(tmp_path: Path
         assert "after a restore, add --restored-from" in process.stderr.read()
 
 
-@pytest.mark.integration
 def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Server) -> None:
     wrong = variables({**WRITER, "secret_access_key": "wrong"})
     closed = f"s3://backups/x?endpoint=http://127.0.0.1:{free_port()}"
@@ -288,7 +287,6 @@ def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Ser
     )
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("size", [5, 11_000_000])
 def test_real_s3_server_accepts_uploads_with_checksums(s3: S3Server, size: int) -> None:
     target = open_target(s3.url("checksums"), WRITER | {"checksum_algorithm": "sha256"})
@@ -298,7 +296,6 @@ def test_real_s3_server_accepts_uploads_with_checksums(s3: S3Server, size: int) 
 
 
 @pytest.mark.parametrize("files", [("old", "new"), ("new", "new")])
-@pytest.mark.integration
 def test_doctor_finds_members_restored_from_different_files(
     server, tmp_path, files, monkeypatch
 ) -> None:

@@ -137,6 +137,7 @@ def test_unreadable_object_is_named() -> None:
             store.read("archived", io.BytesIO())
 
 
+@pytest.mark.integration
 def test_tls_failures_are_named_and_a_private_ca_is_trusted(tmp_path: Path, monkeypatch) -> None:
     authority, tls = Authority(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("s3", "127.0.0.1").write(tmp_path, "s3"))
@@ -241,6 +242,7 @@ class SmallDisk:
         return SimpleNamespace(free=free_bytes)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("revisions", "value_bytes"), [(1, 2_500_000), (40, 200_000)], ids=["snapshot", "changes"]
 )
@@ -267,6 +269,7 @@ def test_reading_stops_if_other_files_use_up_the_room(url, monkeypatch, command:
     assert "/tmp: free up space there" in call(*command.format(url).split()).err
 
 
+@pytest.mark.integration
 def test_check_stops_if_the_restored_database_outgrows_its_estimate(url, monkeypatch) -> None:
     disk = SmallDisk(10**9)
     monkeypatch.setattr(shutil, "disk_usage", disk.usage)

@@ -61,6 +61,7 @@ def changes_file(root: Path, first: int) -> Path:
     return path
 
 
+@pytest.mark.integration
 def test_every_time_and_revision_of_a_period_is_found(target: Target) -> None:
     for second in (*range(0, 86, 5), 9.999, 29.999):
         assert value(target, time=T + second) == f"v{2 + int(second // 10)}"
@@ -88,6 +89,7 @@ def test_moment_outside_the_periods_is_refused(target: Target, moment: dict, end
         read_catalog(target).find(**moment)
 
 
+@pytest.mark.integration
 def test_moment_that_several_timelines_have_is_refused(target: Target) -> None:
     write_series(target, T + 300, range(5, 8), snapshots=[5], value="restored", timeline=3)
     write_series(target, T + 310, range(50, 53), snapshots=[50], timeline=4)
@@ -106,6 +108,7 @@ def test_timeline_of_a_replaced_runner_does_not_hide_later_series(target: Target
     assert value(target, time=T + 322) == "v26"
 
 
+@pytest.mark.integration
 def test_every_damaged_byte_of_changes_is_noticed(target: Target, tmp_path: Path) -> None:
     path = changes_file(tmp_path, 23)
     data, moment = path.read_bytes(), read_catalog(target).find()
@@ -150,6 +153,7 @@ def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:
         value(target)
 
 
+@pytest.mark.integration
 def test_object_from_another_place_is_refused(target: Target, tmp_path: Path) -> None:
     shutil.copy(changes_file(tmp_path, 21), changes_file(tmp_path, 23))
     first, second, *_ = read_catalog(target).snapshots
@@ -207,6 +211,7 @@ def test_retention_deletes_the_compactions_before_the_first_snapshot(target: Tar
     assert not any(format.list_compactions(target, series))
 
 
+@pytest.mark.integration
 def test_damaged_snapshots_fall_back_to_older_ones_with_a_warning(target, tmp_path, caplog):
     moment = read_catalog(target).find(revision=10)
     first, second, third = moment.period.snapshots
@@ -224,6 +229,7 @@ def test_damaged_snapshots_fall_back_to_older_ones_with_a_warning(target, tmp_pa
         value(target, revision=10)
 
 
+@pytest.mark.integration
 def test_damaged_snapshot_fails_verification_until_it_is_deleted(target: Target, tmp_path: Path):
     path = tmp_path / read_catalog(target).snapshots[1].name
     path.write_bytes(path.read_bytes().replace(b"v5", b"v6"))
@@ -235,6 +241,7 @@ def test_damaged_snapshot_fails_verification_until_it_is_deleted(target: Target,
     assert value(target, time=T + 45) == "v6"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"x")])
 def test_changes_are_restorable_without_the_head(target, tmp_path: Path, damage):
     damage(max(tmp_path.glob("heads/*")))
@@ -266,6 +273,7 @@ def test_missing_head_after_a_change_of_users_is_a_problem(target, tmp_path, con
     assert "head" in catalog.find().notes[-1]
 
 
+@pytest.mark.integration
 def test_series_whose_snapshot_is_missing_is_a_problem(target: Target, tmp_path: Path) -> None:
     for series in (catalog := read_catalog(target)).series.values():
         format.write_head(target, series.origin, replace(series.head, has_snapshot=True))
@@ -279,6 +287,7 @@ def test_series_whose_snapshot_is_missing_is_a_problem(target: Target, tmp_path:
             away.rename(path)
 
 
+@pytest.mark.integration
 def test_users_belong_to_the_time_of_a_revision_and_are_verified_from_the_start(target, tmp_path):
     [_, series] = read_catalog(target).series.values()
     points = [format.BEGINNING, format.Point.at(22, T + 225)]
@@ -298,6 +307,7 @@ def test_retention_takes_no_time_for_earlier_than_those_before_it(target: Target
     assert apply_retention(target, Retention(seconds=1000), T + 400) == []
 
 
+@pytest.mark.integration
 def test_continued_series_is_one_period_that_names_what_was_unobserved(target: Target) -> None:
     write_series(target, T + 260, range(25, 28), snapshots=[], continues=True)
     write_series(target, T + 900, range(27, 29), snapshots=[], continues=True)
@@ -315,6 +325,7 @@ def test_continued_series_is_one_period_that_names_what_was_unobserved(target: T
     assert list(find_problems(read_catalog(target))) == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("continues", [False, True])
 @pytest.mark.parametrize("error_seconds", [3600, -T + 10])
 def test_wrong_clock_does_not_change_the_order(target: Target, continues: bool, error_seconds: int):
@@ -339,6 +350,7 @@ def test_time_in_a_gap_is_not_answered_from_a_clock_that_was_ahead(target: Targe
     assert "clock was set back" in read_catalog(target).find(time=T + 3602).notes[0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seconds", [20, 4000])
 def test_time_while_the_clock_was_ahead_has_a_note(target: Target, seconds: int) -> None:
     """The cluster was idle when the clock leapt by an hour, and changed before its correction."""
@@ -351,6 +363,7 @@ def test_time_while_the_clock_was_ahead_has_a_note(target: Target, seconds: int)
     assert not read_catalog(target).find(time=T + 9001).notes
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("down", "ahead"), [(0, 30), (20, 65), (5000, 10)])
 def test_time_before_a_step_back_has_a_note(target: Target, down: int, ahead: int) -> None:
     """The runner was `down` for some seconds, and came back with a clock that was `ahead`."""
@@ -376,6 +389,7 @@ def test_revision_comes_from_its_recording_and_not_from_a_later_snapshot(target,
     assert "later snapshot" in read_catalog(target).find(revision=25).notes[0]
 
 
+@pytest.mark.integration
 def test_last_state_of_an_ended_timeline_is_deleted_only_by_name(target: Target, caplog) -> None:
     write_series(target, T + 300, range(2, 4), snapshots=[2], value="new", timeline=3)
     with caplog.at_level("INFO"):
@@ -392,6 +406,7 @@ def test_last_state_of_an_ended_timeline_is_deleted_only_by_name(target: Target,
     assert len(files_in(Path(target.url))) == 3 and value(target) == "new3"
 
 
+@pytest.mark.integration
 def test_changes_that_differ_from_the_next_snapshot_are_found(target: Target, tmp_path: Path):
     other = open_target(str(tmp_path / "other"))
     write_series(other, T, range(2, 6), snapshots=[5], value="other")
@@ -403,6 +418,7 @@ def test_changes_that_differ_from_the_next_snapshot_are_found(target: Target, tm
     assert "don't lead to the keys of" in problem
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seconds", range(5, 260, 15))
 def test_retention_keeps_every_moment_of_its_time(target: Target, seconds: int) -> None:
     now = T + 250
@@ -525,6 +541,7 @@ def test_malformed_credentials_are_explained() -> None:
     assert "SECRET" not in str(raised.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seconds", [0, 1000])
 @pytest.mark.parametrize("last_snapshots", [[], [7]])
 def test_retention_loses_nothing_while_any_object_is_away(tmp_path, seconds, last_snapshots):
@@ -587,6 +604,7 @@ def test_other_user_writes_for_the_owner_or_not_at_all(target, tmp_path: Path, m
     assert owners == [os.geteuid()] * 3
 
 
+@pytest.mark.integration
 def test_iterating_keys_unpacks_one_file_of_changes_at_a_time(tmp_path) -> None:
     target = open_target(str(tmp_path))
     write_series(target, 1000, range(2, 66), [2], "v" * 500_000)

@@ -64,6 +64,7 @@ def test_backup_without_a_marker_counts_as_initialized(tmp_path: Path) -> None:
     assert files_in(root) == files
 
 
+@pytest.mark.integration
 def test_runner_refuses_an_empty_mount_point(client: Client, tmp_path: Path) -> None:
     runner = Runner(Source(client), open_target(str(tmp_path)), QUICK)
     with pytest.raises(NotInitialized, match="kvctl backup init"):

@@ -18,6 +18,8 @@ from kvserver.platform.clock import utc
 from tests.backup.helpers import write_series
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 DAY = 86400
 
 
@@ -74,7 +76,6 @@ def test_list_shows_only_what_can_be_restored(tmp_path: Path, damage) -> None:
 
 
 @pytest.mark.parametrize(("seconds", "revision"), [(None, 4), (15, 3)])
-@pytest.mark.integration
 def test_script_of_an_etcdrestore_restores_its_time_or_the_newest(
     url: str, tmp_path: Path, seconds: int | None, revision: int
 ) -> None:

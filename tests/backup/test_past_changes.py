@@ -28,6 +28,8 @@ from tests.support.members.servers import (
 from tests.support.programs.s3 import WRITER, running_s3, variables
 from tests.tools.cli.calling import Result, call
 
+pytestmark = pytest.mark.integration
+
 KEYS = [b"/a/1", b"/a/10", b'/a/"\n', b"/a/\xff", b"/b/\xc3\xa4", b"/b/password", b"c"]
 
 
@@ -268,7 +270,6 @@ def test_wrong_options_are_refused_without_a_cluster(arguments: str, error: str)
     assert result.code != 0 and error in result.err
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("restarts_backup", [False, True])
 def test_address_is_added_when_the_member_that_received_the_write_returns(
     tmp_path: Path, url: str, restarts_backup: bool
@@ -320,7 +321,6 @@ class OneRevisionBehind(Source):
         return replace(found, by_revision=records)
 
 
-@pytest.mark.integration
 def test_member_that_always_lags_is_asked_again(client: Client, server, url: str) -> None:
     def is_unanswered() -> bool:
         return f"{server.name} didn't answer" in call("blame", "k", f"--backup={url}").err
@@ -332,7 +332,6 @@ def test_member_that_always_lags_is_asked_again(client: Client, server, url: str
         wait_until(lambda: logged(url)[-1]["address"], SECONDS_MAX, "the address is added")
 
 
-@pytest.mark.integration
 def test_authors_are_stored_in_a_bucket(client: Client, tmp_path: Path, monkeypatch) -> None:
     for name, value in variables(WRITER).items():
         monkeypatch.setenv(name, value)
@@ -344,7 +343,6 @@ def test_authors_are_stored_in_a_bucket(client: Client, tmp_path: Path, monkeypa
             assert done(*query, f"--backup={s3.url('one')}").out == done(*query).out != ""
 
 
-@pytest.mark.integration
 def test_backup_of_etcd_has_keys_and_times_and_says_why_it_has_no_authors(
     tmp_path: Path, url: str
 ) -> None:

@@ -38,7 +38,8 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError
 from tests.backup.fakes import Data, FakeCluster, FakeLoop, FakeTarget
 from tests.backup.helpers import newest_in, restored_ttls, restored_users
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 ALL = prefix_range(b"")
 POLICY = Policy(index_seconds=5, snapshot_seconds=100, retention=Retention(), check_seconds=10)
@@ -216,7 +217,7 @@ def check_authors(catalog: Catalog) -> int:
     return len(entries)
 
 
-@pytest.mark.parametrize("seed", sampled(range(12), 3))
+@pytest.mark.parametrize("seed", range(12))
 def test_random_faults_lose_no_stored_state_and_give_no_wrong_one(world: World, seed: int) -> None:
     rng = world.loop.rng
     rng.seed(seed)

@@ -69,6 +69,7 @@ def test_head_follows_samples_of_a_revision_that_was_stored_first(recording: Rec
     assert end_of(recording) == (6, 102)
 
 
+@pytest.mark.integration
 @given(st.lists(st.sampled_from(["write", "watch", "sample", "store"]), max_size=40))
 def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None:
     recording = Recording(sample(5, 0), 1000, LeaseReader())

@@ -34,6 +34,7 @@ def test_common_access_has_nothing_that_was_granted_or_revoked() -> None:
     assert common == state("ar b", "r1 t")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_restored_password_is_that_of_its_moment_or_none(seed: int, tmp_path: Path) -> None:
     """A password changes every second, samples and snapshots miss changes, and the cluster is

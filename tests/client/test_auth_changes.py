@@ -19,6 +19,8 @@ from tests.support.access.clusters import enable_auth
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import kinds
 
+pytestmark = pytest.mark.integration
+
 Options = dict[str, Any]
 
 

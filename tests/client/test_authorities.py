@@ -14,6 +14,8 @@ from tests.support.access.machine_trust import PLACES, install_authority
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess
 
+pytestmark = pytest.mark.integration
+
 COMPANY = Authority("company")
 
 

@@ -101,6 +101,7 @@ def put(key: bytes, **more: object) -> rpc_pb2.PutRequest:
     return rpc_pb2.PutRequest(key=key, value=b"v", **more)
 
 
+@pytest.mark.integration
 def test_read_uses_an_endpoint_that_answers(client: Client) -> None:
     answer = client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k"), SECONDS_MAX)
     assert answer.header.revision >= 1
@@ -180,6 +181,7 @@ def signed_in(server: ServerProcess, user: str, password: str = "pw") -> Client:
     return Client(ClientConfig((server.client_endpoint,), user=user, password=password))
 
 
+@pytest.mark.integration
 def test_user_can_read_what_the_roles_allow(auth_server: ServerProcess) -> None:
     client = signed_in(auth_server, "rita")
     assert (
@@ -199,6 +201,7 @@ def test_wrong_password_raises_the_servers_error(auth_server: ServerProcess) -> 
     client.close()
 
 
+@pytest.mark.integration
 def test_client_gets_a_new_auth_token_after_a_member_restart(auth_server: ServerProcess) -> None:
     """Simple tokens exist only in memory, so a restart invalidates them (spec/auth.md)."""
     client = signed_in(auth_server, "root")
@@ -224,6 +227,7 @@ def jwt_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
         yield member
 
 
+@pytest.mark.integration
 def test_client_gets_a_new_auth_token_after_a_role_change(jwt_server: ServerProcess) -> None:
     """Every change of users or roles invalidates older JWTs (spec/auth.md §2)."""
     client, other = signed_in(jwt_server, "root"), signed_in(jwt_server, "root")
@@ -262,6 +266,7 @@ def test_another_etcd_client_can_be_imported_too(other: str, implementation: str
     subprocess.run([sys.executable, "-c", program], env=variables, check=True)
 
 
+@pytest.mark.integration
 def test_snapshot_is_written_to_an_upload_that_cannot_be_flushed(client: Client) -> None:
     def flush() -> None:
         raise io.UnsupportedOperation

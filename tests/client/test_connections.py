@@ -19,6 +19,8 @@ from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.validation import txn_is_serializable
 
+pytestmark = pytest.mark.integration
+
 RESPONSES = {
     "Range": rpc_pb2.RangeResponse(kvs=[{"key": b"k"}]),
     "LeaseKeepAlive": rpc_pb2.LeaseKeepAliveResponse(TTL=600),

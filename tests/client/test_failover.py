@@ -21,6 +21,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.bbolt.bump import ClockBump
 from tests.support.members.servers import wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 CLOSED = "127.0.0.1:1"

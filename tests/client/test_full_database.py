@@ -9,6 +9,8 @@ import pytest
 from kvserver.client import CallFailed, Client, OutcomeUnknown
 from tests.support.members.servers import keydeck_server, running
 
+pytestmark = pytest.mark.integration
+
 
 def test_write_beyond_the_quota_has_an_unknown_outcome_and_a_lock_gives_up(tmp_path: Path) -> None:
     """A member applies a write that finds the database full, and still returns the error."""

@@ -39,6 +39,8 @@ from kvserver.testing.ports import free_port
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 
@@ -461,7 +463,6 @@ with etcd.lock({key!r}, ttl_seconds=60) as lock:
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
-@pytest.mark.integration
 def test_idle_client_works_with_multiprocessing_subprocess_and_ctrl_c(server, key: str) -> None:
     program = f"""
 import multiprocessing, os, signal, subprocess, threading
@@ -544,7 +545,6 @@ async def test_polling_a_lease_lets_other_tasks_run(server) -> None:
         assert not await lease.wait_lost(0) and has_run.is_set()
 
 
-@pytest.mark.integration
 def test_client_works_with_the_python_implementation_of_protobuf(server: ServerProcess) -> None:
     """python-etcd3 needs it, and Alpine has no other."""
     program = f"""

@@ -19,9 +19,12 @@ SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 FOLDER = str(Path(kvserver.client.__file__).parent)
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning"
-)
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings(
+        "ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning"
+    ),
+]
 
 
 class Alarm(Exception):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from itertools import islice
 
+import pytest
+
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.errors import NOT_FOR_LEARNER
 from kvserver.client.resumable_watch import Events, ResumableWatch
@@ -12,6 +14,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from tests.support.members.clusters import join, running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
+
+pytestmark = pytest.mark.integration
 
 SECONDS_MAX = 60.0
 

@@ -12,6 +12,8 @@ from kvserver.client.monitor import IDENTIFY
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 

@@ -24,6 +24,8 @@ from tests.support.access.certificates import Authority
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import kinds
 
+pytestmark = pytest.mark.integration
+
 
 @dataclass(frozen=True)
 class TlsServer:

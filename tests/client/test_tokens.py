@@ -16,6 +16,8 @@ from tests.support.access.clusters import enable_auth
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 

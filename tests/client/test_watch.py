@@ -22,6 +22,8 @@ from tests.support.access.clusters import enable_auth
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 NUL = b"\x00"
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
@@ -99,7 +101,6 @@ def test_replay_after_compacting_everything_is_empty_and_complete(client: Client
     assert result.is_complete
 
 
-@pytest.mark.integration
 def test_replay_reads_more_events_than_one_batch_of_the_server(client: Client) -> None:
     """Members send 1000 revisions per batch (spec/watch.md V5). The range has 2500, and the newest
     revision is outside it."""
@@ -123,14 +124,12 @@ def test_replay_of_all_keys_ends_at_the_requested_revision(client: Client) -> No
     assert result.is_complete
 
 
-@pytest.mark.integration
 def test_replay_of_a_new_store_is_empty_and_complete(client: Client) -> None:
     result, revisions = replay(client, NUL, NUL, 1)
     assert revisions == []
     assert result.is_complete
 
 
-@pytest.mark.integration
 def test_replay_returns_all_events_when_the_server_fragments_its_responses(client: Client) -> None:
     wanted = [put(client, b"k%02d" % number, b"x" * 1_000_000) for number in range(40)]
     newest = put(client, b"other")
@@ -140,7 +139,6 @@ def test_replay_returns_all_events_when_the_server_fragments_its_responses(clien
 
 
 @pytest.mark.parametrize("size", [10, 1_000_000])
-@pytest.mark.integration
 def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
     client: Client, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
@@ -167,7 +165,6 @@ def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
     assert asked == expected
 
 
-@pytest.mark.integration
 def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,7 +189,6 @@ def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments
 
 
 @pytest.mark.parametrize("kind", kinds())
-@pytest.mark.integration
 def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_path) -> None:
     with running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member]:
         root = member.client()
@@ -267,7 +263,6 @@ def test_progress_response_advances_the_resume_revision(tmp_path) -> None:
         client.close()
 
 
-@pytest.mark.integration
 def test_broken_stream_is_resumed_without_missing_events(
     server: ServerProcess, client: Client
 ) -> None:

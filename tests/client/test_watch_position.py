@@ -18,6 +18,8 @@ from kvserver.proto import rpc_pb2
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 

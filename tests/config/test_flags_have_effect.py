@@ -9,6 +9,8 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 from kvserver.config.flags import FLAGS
 
 ROOT = Path(__file__).resolve().parents[2] / "kvserver"
@@ -43,6 +45,7 @@ def sources() -> dict[Path, str]:
     return {path: path.read_text() for path in ROOT.rglob("*.py")}
 
 
+@pytest.mark.integration
 def test_every_flag_is_read_by_the_server_code() -> None:
     unread = [
         name

@@ -31,7 +31,7 @@ from tests.support.programs.tools import system_program
 from tests.support.tiers import require_root
 from tests.tools.cli.calling import Result, call
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 @pytest.fixture

@@ -29,6 +29,8 @@ from tests.support.members.servers import (
     wait_until,
 )
 
+pytestmark = pytest.mark.integration
+
 WAIT_SECONDS = 120.0
 """A timeout that only ends a hanging test."""
 _tokens = itertools.count()

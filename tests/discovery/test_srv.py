@@ -116,6 +116,7 @@ def test_srv_targets_that_cannot_be_resolved_are_skipped(tmp_path: Path) -> None
     assert warning["target"] == "gone.example.com"
 
 
+@pytest.mark.integration
 def test_peer_certificates_must_match_the_srv_domain_unless_a_trusted_ca_is_configured(
     tmp_path: Path,
 ) -> None:

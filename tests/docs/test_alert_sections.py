@@ -6,6 +6,7 @@ import ast
 import re
 from collections.abc import Iterator
 
+import pytest
 import yaml
 
 from console.domain.alerts import BACKUP_KINDS
@@ -38,6 +39,7 @@ def prometheus_alerts() -> list[str]:
     return [rule["alert"] for group in groups for rule in group["rules"] if "alert" in rule]
 
 
+@pytest.mark.integration
 def test_sections_of_the_page_on_alerts_are_the_kinds_of_alerts() -> None:
     guide = (REPOSITORY / "docs/alerts.md").read_text()
     sections = re.findall(r"^### (.+)\n\n[^#]", guide, re.MULTILINE)

@@ -9,6 +9,8 @@ import ast
 import re
 from functools import cache
 
+import pytest
+
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 PACKAGE = REPOSITORY / "kvserver"
@@ -70,6 +72,7 @@ def test_each_heading_quotes_a_message() -> None:
     assert [heading for heading in headings() if not re.match(r"`[^`]+`", heading)] == []
 
 
+@pytest.mark.integration
 def test_quoted_messages_exist_in_the_code() -> None:
     missing = [
         message

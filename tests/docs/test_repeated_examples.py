@@ -10,6 +10,8 @@ import pytest
 from tests.docs.examples import read_examples
 from tests.support.programs.etcd_binaries import REPOSITORY
 
+pytestmark = pytest.mark.integration
+
 STUBS = "kvctl() { :; }; kvutl() { :; }\n"
 
 

@@ -14,7 +14,9 @@ from tests.fuzz import runner
 from tests.fuzz.choices import Choices
 from tests.fuzz.loop import virtual_loop
 
-SEEDS = [range(3), pytest.param(range(3, 40), marks=pytest.mark.integration)]
+pytestmark = pytest.mark.integration
+
+SEEDS = [range(3), range(3, 40)]
 
 
 @pytest.mark.parametrize("seeds", SEEDS)

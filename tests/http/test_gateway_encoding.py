@@ -18,7 +18,6 @@ from kvserver.http.gateway.json_decoder import VALUES_PER_TXN_OP, BadJson, JsonS
 from kvserver.http.gateway.json_encoder import MESSAGES_PER_PAUSE, _pieces, encode_in_slices
 from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.support.tiers import sampled
 
 KEY = b"\xfb\xff\x00k"
 
@@ -137,6 +136,7 @@ def test_json_output_uses_proto_field_names_and_writes_64_bit_integers_as_string
     assert encode(rpc_pb2.PutResponse()) == b"{}"
 
 
+@pytest.mark.integration
 @given(st.binary(), st.integers(-(2**63), 2**63 - 1), st.booleans())
 def test_messages_are_unchanged_after_encoding_to_json_and_decoding(
     key: bytes, lease: int, prev_kv: bool
@@ -174,19 +174,17 @@ SCALARS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "kind",
-    sampled(
-        [
-            rpc_pb2.TxnResponse,
-            rpc_pb2.WatchResponse,
-            rpc_pb2.AuthRoleGetResponse,
-            rpc_pb2.AlarmResponse,
-            rpc_pb2.StatusResponse,
-            rpc_pb2.LeaseTimeToLiveResponse,
-        ],
-        2,
-    ),
+    [
+        rpc_pb2.TxnResponse,
+        rpc_pb2.WatchResponse,
+        rpc_pb2.AuthRoleGetResponse,
+        rpc_pb2.AlarmResponse,
+        rpc_pb2.StatusResponse,
+        rpc_pb2.LeaseTimeToLiveResponse,
+    ],
 )
 @given(data=st.data())
 def test_json_output_equals_that_of_the_protobuf_library(
@@ -197,6 +195,7 @@ def test_json_output_equals_that_of_the_protobuf_library(
     assert json.loads(encode(message)) == library
 
 
+@pytest.mark.integration
 @given(data=st.data())
 def test_json_of_the_protobuf_library_is_decoded_to_the_original_request(
     data: st.DataObject,
@@ -233,6 +232,7 @@ values = st.recursive(
 objects = st.lists(st.dictionaries(st.text(), values, max_size=3), max_size=4)
 
 
+@pytest.mark.integration
 @given(objects, st.sampled_from(["", " ", "\n\t"]), st.lists(st.integers(0, 200)), st.booleans())
 def test_json_objects_split_at_any_position_are_reassembled(
     expected: list[object], separator: str, cuts: list[int], ascii_only: bool
@@ -279,6 +279,7 @@ def test_text_that_is_not_base64_is_rejected(text: str) -> None:
     assert "not valid base64" in refused(rpc_pb2.PutRequest, json.dumps({"key": text}))
 
 
+@pytest.mark.integration
 def test_limit_on_json_values_follows_the_limit_on_operations() -> None:
     put = '{"request_put":{"key":"YQ==","value":"YQ==","lease":1}}'
     body = ('{"success":[' + ",".join([put] * 30_000) + "]}").encode()

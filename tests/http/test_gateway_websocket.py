@@ -16,6 +16,8 @@ from tests.support import grpc_stubs
 from tests.support.clients.gateway_client import b64
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 
 def socket(member: Member, path: str, **options: Any) -> connect:
     return connect(f"ws://{member.address}{path}", proxy=None, open_timeout=60, **options)

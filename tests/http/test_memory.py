@@ -15,6 +15,8 @@ from kvserver.proto import rpc_pb2
 from tests.support.clients.gateway_client import b64
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 VALUE = bytes(1_000_000)
 
 
@@ -42,7 +44,6 @@ async def read_events(reader: asyncio.StreamReader) -> None:
         tail = tail[-4:] + data
 
 
-@pytest.mark.integration
 async def test_large_event_reaches_all_streams_without_being_copied_for_all_at_once(
     tmp_path: Path, traced: None
 ) -> None:

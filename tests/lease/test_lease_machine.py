@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvserver.errors import LeaseExist, LeaseNotFound
 from kvserver.lease.lessor import Lessor
+
+pytestmark = pytest.mark.integration
 
 ids = st.integers(1, 6)
 keys = st.sampled_from([b"a", b"b", b"c"])

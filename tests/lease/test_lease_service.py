@@ -216,6 +216,7 @@ async def test_keep_alive_extends_the_lease_deadline(served: Served) -> None:  #
     client.call.cancel()
 
 
+@pytest.mark.integration
 async def test_many_keep_alives_on_one_stream_are_all_answered(served: Served) -> None:  # K1
     for lease_id in range(1, 51):
         served.lessor.grant(lease_id, 60, served.member.clock.now)
@@ -408,6 +409,7 @@ async def test_follower_forwards_keep_alives_together_and_answers_in_order() -> 
         assert (await status(client.call.read()))[1] == "etcdserver: request timed out"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("key_count", [1, 100])
 async def test_backlog_of_keep_alives_is_batched_unless_permission_checks_are_slow(
     key_count: int,

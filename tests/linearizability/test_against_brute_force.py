@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -11,6 +12,8 @@ from tests.linearizability.brute_force import is_explained, run
 from tests.linearizability.calls import delete, get, local, put, swap
 from tests.support.models.linearizability import Operation, check
 from tests.support.models.store import Model
+
+pytestmark = pytest.mark.integration
 
 KEYS = st.sampled_from([b"a", b"b"])
 VALUES = st.sampled_from([b"1", b"2"])

@@ -294,6 +294,7 @@ def test_missing_revision_in_the_event_log_is_reported(recorder: Recorder) -> No
     assert "the log goes from revision 2 to 4" in str(report)
 
 
+@pytest.mark.integration
 def test_linearizability_check_gives_no_verdict_when_it_reaches_its_step_limit() -> None:
     recorder = Recorder()
     for number in range(12):

@@ -89,6 +89,7 @@ def test_init_refuses_a_used_port_and_settings_that_a_person_wrote(m1: LocalSyst
     m1.refuses(f"init {m1.address}", "already has a member's data or settings")
 
 
+@pytest.mark.integration
 def test_join_refuses_a_cut_invitation_and_a_slow_clock(installed, systems) -> None:
     m2 = systems[1]
     m2.refuses("join", "the invitation is damaged", installed.invitation()[:-20])
@@ -96,6 +97,7 @@ def test_join_refuses_a_cut_invitation_and_a_slow_clock(installed, systems) -> N
     m2.refuses("join", "this machine's clock shows", installed.invitation())
 
 
+@pytest.mark.integration
 def test_saved_invitation_does_not_choose_the_backup(installed, systems) -> None:
     systems[1].refuses("restore --invitation -", "it was: s3://b", installed.invitation())
 
@@ -106,12 +108,14 @@ def test_invitation_omits_the_settings_of_one_member(installed: LocalSystem) -> 
     assert services.shared_server_variables(installed.machine) == {"ETCD_MAX_TXN_OPS": "5"}
 
 
+@pytest.mark.integration
 def test_other_users_can_read_no_secret(installed: LocalSystem) -> None:
     files = [path for path in installed.root.glob("etc/**/*") if path.is_file()]
     secret = [path for path in files if re.search("PRIVATE KEY|hidden", path.read_text())]
     assert secret and not [path for path in secret if path.stat().st_mode & 0o007]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("days", "count"), [(240, 0), (245, 5), (400, 5), (-1, 5)])
 def test_certificates_are_renewed_when_old_or_invalid_and_keep_their_keys(installed, days, count):
     before = read_files(installed.machine.etc / "peer")
@@ -121,6 +125,7 @@ def test_certificates_are_renewed_when_old_or_invalid_and_keep_their_keys(instal
     assert read_files(installed.machine.etc / "peer")["tls.key"] == before["tls.key"]
 
 
+@pytest.mark.integration
 def test_refresh_keeps_an_edit_of_the_backup_while_the_cluster_is_down(installed) -> None:
     installed.machine.set_variables("backup", {"BACKUP_KEEP": "720h"})
     installed.keydeck("refresh")
@@ -128,6 +133,7 @@ def test_refresh_keeps_an_edit_of_the_backup_while_the_cluster_is_down(installed
     assert installed.started == {services.TIMER}
 
 
+@pytest.mark.integration
 def test_refresh_does_not_put_back_a_removed_server_variable(installed) -> None:
     machine = installed.machine
     machine.set_variables("server", {"ETCD_GATEWAY_CERT_AUTH": "", "ETCD_LISTEN_METRICS_URLS": ""})
@@ -136,6 +142,7 @@ def test_refresh_does_not_put_back_a_removed_server_variable(installed) -> None:
     assert machine.variables("server") == before
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("stored", "expected"), [("", "true"), ("false", "false")])
 def test_refresh_completes_the_server_variables_of_an_earlier_release_once(
     installed, stored: str, expected: str
@@ -195,6 +202,7 @@ def test_losses_name_only_copies_with_other_writes() -> None:
     assert "another cluster" in describe_losses(10, None, copies)[-1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
@@ -211,6 +219,7 @@ def test_mistake_on_a_member_changes_nothing(installed, line: str, reason: str) 
     installed.refuses(line, reason)
 
 
+@pytest.mark.integration
 def test_new_member_reloads_the_console_and_other_changes_restart_it(installed) -> None:
     machine = installed.machine
 
@@ -224,6 +233,7 @@ def test_new_member_reloads_the_console_and_other_changes_restart_it(installed) 
     assert console_action(addresses=[installed.address], cluster_id=2) == services.RESTART
 
 
+@pytest.mark.integration
 def test_restore_refuses_without_a_source_and_with_moved_files(installed: LocalSystem) -> None:
     machine = installed.machine
     services.save_settings(machine, replace(machine.state.settings, backup={}))
@@ -233,6 +243,7 @@ def test_restore_refuses_without_a_source_and_with_moved_files(installed: LocalS
     installed.refuses("restore", "move its files back")
 
 
+@pytest.mark.integration
 def test_half_replaced_data_is_used_only_on_request(installed: LocalSystem) -> None:
     machine = installed.machine
     machine.update(command="join", is_finished=False)
@@ -250,6 +261,7 @@ def test_data_directory_of_etcd_is_refused(m1: LocalSystem, tmp_path) -> None:
     m1.refuses(f"init {m1.address} --from {tmp_path}/etcd", "etcdctl snapshot save")
 
 
+@pytest.mark.integration
 def test_unusable_invitations_and_states_are_refused(installed, systems) -> None:
     m2 = systems[1]
     invitation = json.loads(installed.invitation())
@@ -335,6 +347,7 @@ def test_join_refuses_a_closed_peer_port_and_ends_a_stalled_copy(installed, monk
         learner._wait_for_data(machine, total_bytes=1, timeout_seconds=0)
 
 
+@pytest.mark.integration
 def test_cluster_is_not_changed_without_a_fit_member(installed, monkeypatch) -> None:
     def observed(*members, **fields) -> cluster.Cluster:
         monkeypatch.setattr(cluster, "observe", lambda *_: replace(health_of(members), **fields))
@@ -387,6 +400,7 @@ def test_member_does_not_leave_while_the_quorum_needs_it() -> None:
         check_removal(health, health.rows[1])
 
 
+@pytest.mark.integration
 def test_forced_leave_deletes_every_key_and_keeps_the_data(installed, systems) -> None:
     machine = installed.machine
     addresses = [system.address for system in systems]
@@ -443,6 +457,7 @@ def test_missing_room_for_the_backup_is_named_in_advance(m1, monkeypatch, capsys
     assert "about 1,290 MB" in data_disk and "var/tmp: free up about 34 MB" in temporary
 
 
+@pytest.mark.integration
 def test_own_revision_includes_a_write_that_is_only_in_the_log(m1: LocalSystem) -> None:
     m1.machine.data.parent.mkdir(parents=True, exist_ok=True)
     database = m1.machine.data / "member/snap/db"

@@ -25,6 +25,8 @@ from tests.backup.helpers import write_series
 from tests.machine.local_system import LocalSystem
 from tests.support.tiers import require_root
 
+pytestmark = pytest.mark.integration
+
 S3 = {"BACKUP_URL": "s3://b"}
 FORGERIES = {
     "line in a unit": {"backup": {"BACKUP_URL": "/mnt/b\nExecStop=+touch /x"}},

@@ -12,6 +12,8 @@ from kvserver.testing.cluster import Member, running_cluster, running_member
 from kvserver.tools.kvctl.main import run_kvctl
 from tests.support.members.servers import wait_until
 
+pytestmark = pytest.mark.integration
+
 ACCESS = {
     "user add root:hunter2": "added a user",
     "user add app:hunter2": "added a user",
@@ -71,7 +73,6 @@ def test_changes_of_members_are_logged_unless_they_are_refused() -> None:
         assert third["removed-remote-peer-id"] == f"{added:x}"
 
 
-@pytest.mark.integration
 def test_failover_is_logged_with_the_names_of_both_leaders() -> None:
     with running_cluster() as cluster:
         old = cluster.leader()

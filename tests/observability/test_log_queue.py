@@ -20,6 +20,8 @@ from kvserver.observability.logs import JournalSink, Level, Logger, StreamSink, 
 from kvserver.testing.ports import free_port
 from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 class GatedSink:
     """An output that blocks until `gate` is set, and fails while `error` is set."""

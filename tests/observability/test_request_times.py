@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from kvserver.observability.request_times import QUICK_SECONDS, RequestTimes
 
+pytestmark = pytest.mark.integration
+
 quick_reads = st.lists(st.floats(0, 0.999).map(lambda share: share * QUICK_SECONDS), max_size=5)
 
 

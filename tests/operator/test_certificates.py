@@ -46,6 +46,7 @@ def connect(api: FakeApi, directory: Path, client: str, server: str) -> None:
     handshake(settings(server).server_context(), context)
 
 
+@pytest.mark.integration
 def test_peer_port_accepts_only_peer_certificates(tmp_path: Path) -> None:
     api, member = founded()
     connect(api, tmp_path, "c-client-tls", f"{member}-tls")

@@ -51,6 +51,7 @@ def correct(api: FakeApi) -> str:
     return str(name)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_new_cluster_replaces_its_unbound_claim_after_a_correction(mistake: str) -> None:
     api, old = pending(**MISTAKES[mistake])
@@ -74,6 +75,7 @@ def test_first_pod_gets_corrected_options_before_it_has_failed() -> None:
     assert "misspelled" not in str(api.stored["Pod", name])
 
 
+@pytest.mark.integration
 def test_new_cluster_starts_again_after_its_claim_was_deleted() -> None:
     api, old = pending()
     del api.stored[CLAIM, old]

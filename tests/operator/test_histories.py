@@ -12,13 +12,14 @@ from kvserver.operator import steps
 from kvserver.operator.state import ClusterState, Image, Instance
 from tests.operator.histories import run_history, settle
 from tests.operator.world import World
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 HISTORIES = 3200
 CHUNK = 100
 
 
-@pytest.mark.parametrize("first", sampled(range(0, HISTORIES, CHUNK)))
+@pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
 def test_cluster_loses_no_write_and_converges_after_random_faults_and_edits(first: int) -> None:
     for seed in range(first, first + CHUNK):
         try:

@@ -135,6 +135,7 @@ def test_pod_keeps_the_application_name_of_its_template() -> None:
     assert labels.items() <= api.stored["Pod", "c-a"]["metadata"]["labels"].items()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reads_before", range(1, 16))
 @pytest.mark.parametrize("is_gone", [False, True])
 def test_objects_that_are_orphaned_during_a_reconciliation_get_no_owner(

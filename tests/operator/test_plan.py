@@ -232,6 +232,7 @@ def test_rolling_update_stops_at_the_first_failing_member_until_the_spec_is_corr
     settle(world)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fault", [World.delete_pod, World.evict])
 def test_bad_settings_stay_on_one_member_although_the_others_restart(
     fault: Callable[[World, str], None],

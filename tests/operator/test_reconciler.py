@@ -282,6 +282,7 @@ def test_image_check_has_the_resources_of_a_member_only_if_less_is_forbidden(
     assert container["resources"]["requests"]["cpu"] == expected
 
 
+@pytest.mark.integration
 def test_rules_that_keep_members_apart_ignore_the_other_pods_of_the_operator() -> None:
     required, labels = "requiredDuringSchedulingIgnoredDuringExecution", {"app": "db"}
     term = {"topologyKey": "node", "labelSelector": {"matchLabels": labels}}

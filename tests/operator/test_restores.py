@@ -58,6 +58,7 @@ def volumes(api: FakeApi, label: str = CLUSTER) -> list[str]:
     ]
 
 
+@pytest.mark.integration
 def test_restore_under_the_old_name_replaces_the_volumes_although_any_write_fails() -> None:
     for writes in count():
         api = deleted_cluster()

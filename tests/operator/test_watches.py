@@ -20,6 +20,8 @@ from kvserver.platform.clock import SystemClock
 from tests.operator.fake_api import SETTINGS
 from tests.support.members.servers import wait_until
 
+pytestmark = pytest.mark.integration
+
 PLURALS = ("etcdclusters", "etcdbackups", "etcdrestores", "pods")
 SECONDS_MAX = 60
 

@@ -11,6 +11,8 @@ import pytest
 
 from kvserver.platform.compiled import INDEPENDENT, PACKAGE, source_files
 
+pytestmark = pytest.mark.integration
+
 COMPILED = {
     ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts): file
     for file in source_files()

@@ -152,6 +152,7 @@ def test_source_check_detects_each_way_of_bypassing_the_scheduler(code: str) -> 
     assert OWN_SCHEDULING.search(code)
 
 
+@pytest.mark.integration
 def test_no_module_bypasses_the_scheduler_to_run_work_in_steps() -> None:
     # If this fails, use `Job` or `WorkQueue.next_turn` in the reported code.
     package = Path(kvserver.__file__).parent

@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 from kvserver.backup import time_text
 from kvserver.platform.times import EXAMPLES, BadTime, format_age, format_time, parse_time
 
+pytestmark = pytest.mark.integration
+
 BERLIN = "Europe/Berlin"
 NOW = datetime(2026, 10, 25, 11, tzinfo=UTC)
 """12:00 in Berlin, where the clocks went back from 03:00 to 02:00 that night."""

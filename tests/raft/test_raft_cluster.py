@@ -8,7 +8,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support.raft.cluster import Cluster, Faults
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 PROFILES: dict[str, dict[str, object]] = {
     "three members": {"size": 3},
@@ -64,7 +65,7 @@ def run(profile: str, seed: int) -> Cluster:
     return cluster
 
 
-@pytest.mark.parametrize("profile", sampled(PROFILES, 2))
+@pytest.mark.parametrize("profile", PROFILES)
 def test_raft_cluster_with_random_faults_stays_safe_and_makes_progress(profile: str) -> None:
     applied = served = elections = early_commit_hints = 0
     for seed in range(SEEDS):

@@ -256,11 +256,13 @@ messages = st.builds(
 )
 
 
+@pytest.mark.integration
 @given(messages)
 def test_raft_messages_are_unchanged_after_encoding_and_decoding(message: Message) -> None:
     assert codec.decode_message(codec.encode_message(message)) == message
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=60))
 def test_decoding_arbitrary_bytes_raises_no_error_other_than_malformed_message(body: bytes) -> None:
     with suppress(codec.MalformedMessage):

@@ -333,6 +333,7 @@ class TestRestore:
 term_steps = st.lists(st.integers(0, 1), max_size=4)
 
 
+@pytest.mark.integration
 @given(term_steps, term_steps, st.integers(0, 4), st.integers(0, 4))
 def test_merged_log_equals_the_log_that_the_rule_of_the_paper_gives(
     common_steps: list[int], new_steps: list[int], repeated: int, stale: int

@@ -35,6 +35,7 @@ def test_majority_index_is_the_highest_index_stored_on_a_majority_of_voters(
     assert majority_index(range(len(acknowledged)), lambda i: acknowledged[i]) == index
 
 
+@pytest.mark.integration
 @given(st.dictionaries(st.integers(1, 9), st.integers(0, 20), min_size=1))
 def test_more_than_half_of_the_voters_have_acknowledged_the_majority_index(
     match: dict[int, int],

@@ -369,6 +369,7 @@ class TestReads:
         assert not any(ready.read_states for ready in work(member))
 
 
+@pytest.mark.integration
 class TestNetwork:
     def test_messages_without_a_term_are_dropped(self) -> None:
         """Only proposals and read requests are sent without a term (spec/raft-wire.md §1)."""

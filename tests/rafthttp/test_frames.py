@@ -158,6 +158,7 @@ def test_entries_sent_to_several_peers_are_encoded_once() -> None:
     assert cache.encode((entry(4), entry(5, data=b"y"))) != cache.encode(entries)
 
 
+@pytest.mark.integration
 def test_streams_that_share_an_entry_cache_deliver_the_messages_that_were_sent() -> None:
     """A leader sends overlapping parts of its log to two followers. New terms replace its end."""
     rng, cache = random.Random(1), EntryCache()
@@ -183,6 +184,7 @@ def test_streams_that_share_an_entry_cache_deliver_the_messages_that_were_sent()
     assert frame_types == {1, 2}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_msgapp", [False, True])
 def test_large_frames_in_small_pieces_are_read_in_linear_time(is_msgapp: bool) -> None:
     writer = AppendWriter(EntryCache()) if is_msgapp else MessageWriter(EntryCache())

@@ -17,6 +17,8 @@ from kvserver.rafthttp import http_client
 from kvserver.rafthttp.http_client import HttpClient, HttpConnection, PeerUnreachable
 from tests.transport.running import running
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     "url",

@@ -85,6 +85,7 @@ async def test_burst_of_requests_reuses_connections_instead_of_opening_one_each(
         assert len(member.connections) < count
 
 
+@pytest.mark.integration
 async def test_request_does_not_wait_for_the_connections_of_slow_requests() -> None:
     count = 30 * PEER_DIALS_MAX
     async with member_and_client(CLOSING) as (member, client):

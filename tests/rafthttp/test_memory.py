@@ -20,6 +20,8 @@ from kvserver.rafthttp.stream_writer import PeerStreamWriter
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 PATHS = {
     "msgapp": f"/raft/stream/msgapp/{UNKNOWN_ID:x}",
     "message": f"/raft/stream/message/{UNKNOWN_ID:x}",

@@ -20,6 +20,8 @@ from kvserver.version import SERVER_VERSION
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def port(tmp_path: Path) -> AsyncIterator[Port]:

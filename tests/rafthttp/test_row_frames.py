@@ -13,6 +13,7 @@ from kvserver.rafthttp.row_frames import FRAME_HEAD, body_size, decode_frame, en
 HEAD, BODY = encode_frame(b"lease", [(b"a", b"value"), (b"b", b"")])
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.binary(min_size=1), st.binary())))
 def test_rows_are_decoded_as_they_were_encoded(rows: list[tuple[bytes, bytes]]) -> None:
     head, body = encode_frame(b"key", rows)

@@ -31,9 +31,10 @@ from kvserver.transport.memory_budget import WAITING
 from kvserver.transport.memory_share import SMALL_BYTES
 from tests.storage.mvcc.fakes import Put, Range, txn
 from tests.support.members.in_process import Member, running
-from tests.support.tiers import sampled
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import WAIT_SECONDS, message
+
+pytestmark = pytest.mark.integration
 
 VALUE = random.Random(0).randbytes(1_000_000)
 LARGE: dict[str, Any] = {"key": b"large/", "range_end": b"large0"}
@@ -270,7 +271,7 @@ MAINTENANCE = [
 ]
 
 
-@pytest.mark.parametrize("name", sampled(SLOW_PARTIES, fast_count=2))
+@pytest.mark.parametrize("name", SLOW_PARTIES)
 async def test_bystanders_finish_while_other_calls_are_frozen(scene: Scene, name: str) -> None:
     party = SLOW_PARTIES[name]
     value = VALUE[: party.value_bytes]

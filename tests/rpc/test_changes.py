@@ -18,6 +18,8 @@ from tests.support.access.clusters import FAST_HASHES, AuthAdmin
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
 
+pytestmark = pytest.mark.integration
+
 READ, WRITE, READWRITE = range(3)
 
 

@@ -17,6 +17,8 @@ from tests.rpc.member import slow_disk
 from tests.support import grpc_stubs
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 
 async def watched(member: Any, key: bytes) -> Any:
     """Open a watch on a second connection with a distinct user agent."""

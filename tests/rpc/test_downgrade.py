@@ -12,6 +12,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.rafthttp import version_monitor
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 VALIDATE = rpc_pb2.DowngradeRequest.VALIDATE
 ENABLE = rpc_pb2.DowngradeRequest.ENABLE
 CANCEL = rpc_pb2.DowngradeRequest.CANCEL

@@ -76,6 +76,7 @@ def seen(response: LeaderResponse) -> tuple[bytes, bytes, int]:
     return response.kv.key, response.kv.value, response.header.revision
 
 
+@pytest.mark.integration
 def test_election_campaign_proclaim_and_resign_work(rpc_client: RpcClient) -> None:
     """Covers examples 10 to 18 and 21, E5 and E6."""
     election = Election(rpc_client, b"E")

@@ -17,6 +17,8 @@ from tests.rpc.member import SECONDS_MAX
 from tests.support import grpc_stubs
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 KEYS = (b"a", b"a", b"b", b"c") * 5 + (b"",)
 COUNTERS = ("etcd_mvcc_put_total", "etcd_mvcc_range_total", "etcd_mvcc_txn_total")
 API_VERSIONS = ("3.5", "3.6")

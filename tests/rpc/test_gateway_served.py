@@ -13,6 +13,8 @@ from tests.rpc.member import SECONDS_MAX, RpcClient
 from tests.support.clients.gateway_client import GatewayClient, b64
 from tests.support.members.servers import keydeck_server, running, wait_until
 
+pytestmark = pytest.mark.integration
+
 KEY = b64(b"foo")
 
 

@@ -17,6 +17,8 @@ from kvserver.rpc.services.downgrade import DowngradeService
 from tests.support.grpc_stubs import AuthStub, ElectionStub
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 20
 
 

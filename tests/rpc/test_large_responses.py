@@ -11,6 +11,8 @@ from kvserver.proto import rpc_pb2
 from tests.support.clients.gateway_client import GatewayClient, b64
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("records", "value_bytes"), [(6, 200_000), (599, 1_000), (700, 1_000)])
 async def test_large_range_returns_all_records(

@@ -25,6 +25,8 @@ from tests.rpc.async_calls import put, until, watch
 from tests.storage.mvcc.fakes import Compare, Delete, MemoryStore, Put, Range, txn
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 KEYS = [b"k%04d" % number for number in range(3000)]
 ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 

@@ -20,6 +20,8 @@ from tests.support import grpc_stubs
 from tests.support.clients.gateway_client import b64
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 KEYS = [b"k/%02d" % number for number in range(40)]
 VALUE = bytes(100_000)
 ALL_KEYS: dict[str, Any] = {"key": b"k/", "range_end": b"k0"}

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from kvserver.proto import rpc_pb2
 from tests.support.members.in_process import running
+
+pytestmark = pytest.mark.integration
 
 
 async def test_key_under_keydeck_rules_is_stored_like_any_other_and_limits_nothing(

@@ -19,6 +19,8 @@ from tests.rpc.async_calls import put, until, watch
 from tests.support import grpc_stubs
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 
 

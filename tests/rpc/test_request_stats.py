@@ -14,6 +14,8 @@ from kvserver.transport.slow_calls import CompletedCall
 from tests.rpc.member import slow_disk
 from tests.support.members.in_process import Lines, Member, running
 
+pytestmark = pytest.mark.integration
+
 THRESHOLD_SECONDS = 0.05
 
 

@@ -35,6 +35,7 @@ async def test_write_timeout_after_waiting_for_a_token_is_not_reported_as_invali
         await Access(checker, reads, None, False, None)._run_after_catch_up(write, call, b"")
 
 
+@pytest.mark.integration
 async def test_server_ends_a_waiting_lock_call_with_unavailable_at_its_deadline(
     rpc_client: RpcClient,
 ) -> None:

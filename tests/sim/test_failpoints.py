@@ -13,6 +13,8 @@ from tests.support.sim.faults import NOT_SIMULATED, PLACES, focused
 from tests.support.sim.machine import Process, Settings
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.integration
+
 SECONDS = 30.0
 SEEDS = range(8, 14)
 """Seeds whose runs together pass all failpoints."""
@@ -64,7 +66,6 @@ def put_many(scripted: Scripted) -> None:
         scripted.ask(scripted.leader.name, rpc.PutRequest(key=b"k%d" % number))
 
 
-@pytest.mark.integration
 def test_simulated_members_reach_every_failpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fault "crash at a failpoint" can only occur at failpoints that a run passes."""
     assert set(PLACES) | NOT_SIMULATED == set(failpoints.NAMES)

@@ -11,6 +11,8 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.integration
+
 PUTS = 10
 
 

@@ -22,7 +22,8 @@ from tests.support.sim.invariants import Durable
 from tests.support.sim.machine import Machine, peer_url
 from tests.support.sim.scripted import Scripted
 from tests.support.storage.sim_fs import Crash
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 SEEDS = 10
 
@@ -99,7 +100,7 @@ def test_disk_that_comes_back_claims_no_knowledge_of_the_users_last_use() -> Non
         assert read_use_record(machine.disk.fs, directory).since == 0
 
 
-@pytest.mark.parametrize("step", sampled(list(range(2, 80, 3))))
+@pytest.mark.parametrize("step", list(range(2, 80, 3)))
 def test_crash_during_a_refill_keeps_the_old_files_and_the_member_returns(
     monkeypatch, step
 ) -> None:
@@ -131,7 +132,6 @@ def test_crash_during_a_refill_keeps_the_old_files_and_the_member_returns(
         assert any(b"old" in machine.disk.fs.read_file(path) for path in kept)
 
 
-@pytest.mark.integration
 def test_random_lost_disks_with_other_faults_violate_no_invariant() -> None:
     seeds = (s for s in itertools.count(1) if profile_of(s, "damage").settings.has_damage)
     refills = 0

@@ -14,6 +14,8 @@ from tests.support.sim.faults import focused, profile_of
 from tests.support.sim.machine import Settings
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.integration
+
 SECONDS = 60.0
 PUT = rpc.PutRequest(key=b"a/1", value=b"1")
 
@@ -116,7 +118,6 @@ def test_linearizable_read_at_a_lagging_member_is_denied_after_a_permission_is_r
     assert message_of(scripted.ask(lagging.name, PUT)) in denials
 
 
-@pytest.mark.integration
 def test_simulation_with_auth_exercises_logins_denials_and_permission_changes() -> None:
     """These events happen while members restart and lag."""
     settings = Settings(snapshot_entries=10, catch_up_entries=1)

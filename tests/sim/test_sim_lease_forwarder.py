@@ -16,6 +16,8 @@ from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
 from tests.support.sim.machine import Process
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def limits() -> WorkLimits:

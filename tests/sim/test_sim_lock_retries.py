@@ -13,7 +13,10 @@ from kvserver.proto.election_pb2 import CampaignRequest, CampaignResponse
 from kvserver.proto.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from tests.support.sim.scripted import Scripted
 
-pytestmark = pytest.mark.parametrize("kind", [LockRequest, CampaignRequest])
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.parametrize("kind", [LockRequest, CampaignRequest]),
+]
 
 
 def assert_retry_holds(scripted: Scripted, answers: list[Any]) -> None:

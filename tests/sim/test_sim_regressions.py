@@ -19,6 +19,8 @@ from kvserver.raft.types import Message, MessageType
 from tests.sim.schedules import READ, ask_with_only_an_early_commit_hint, put
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.integration
+
 Make = Callable[..., Scripted]
 
 

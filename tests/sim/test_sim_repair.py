@@ -35,7 +35,8 @@ from tests.support.sim.scripted import Scripted
 from tests.support.sim.world import Violation
 from tests.support.storage.damage import BIT, DELETION, NOISE, ZEROED_END
 from tests.support.storage.sim_fs import Crash, SimFs
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 SEEDS = 6
 
@@ -84,7 +85,6 @@ def contents(machine: Machine) -> dict[str, bytes]:
     return {path: machine.disk.fs.read_file(path) for path in paths}
 
 
-@pytest.mark.integration
 def test_random_damage_with_other_faults_violates_no_invariant() -> None:
     seeds = (s for s in itertools.count(1) if profile_of(s, "damage").settings.has_damage)
     repairs = 0
@@ -95,9 +95,7 @@ def test_random_damage_with_other_faults_violates_no_invariant() -> None:
     assert repairs >= SEEDS
 
 
-@pytest.mark.parametrize(
-    "ending", sampled([".wal", ".snap", "/db", ".member", ".wal-end", ".format"])
-)
+@pytest.mark.parametrize("ending", [".wal", ".snap", "/db", ".member", ".wal-end", ".format"])
 def test_member_with_any_damage_to_one_file_returns(ending: str) -> None:
     for kind in SIM_KINDS:
         with closing(cluster_with_data(3)) as scripted:
@@ -133,7 +131,6 @@ def test_repair_of_a_follower_keeps_the_leader(scripted: Scripted) -> None:
     assert scripted.leader is leader
 
 
-@pytest.mark.integration
 def test_repair_interrupted_at_any_step_is_completed(monkeypatch: pytest.MonkeyPatch) -> None:
     run = SelfRepair.run
 

@@ -13,6 +13,8 @@ from kvserver.member.disk.log_retention import LogRetention
 from kvserver.storage.bbolt.bump import WrongClock
 from tests.support.sim.restored_start import RestoredStart, failure_of
 
+pytestmark = pytest.mark.integration
+
 SEEDS = range(40)
 ALWAYS_ZERO = property(lambda self: 0, lambda self, value: None)
 BUGS = {

@@ -16,6 +16,8 @@ from tests.support.members.servers import wait_for_output
 from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.sim import runner
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60.0
 
 

@@ -22,7 +22,8 @@ from kvserver.watch.hub import WatchHub
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.runner import explain, run_seed
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 SECONDS = 30.0
 SEEDS = range(1, 25)
@@ -55,13 +56,12 @@ def test_simulation_with_range_streams_violates_no_invariant() -> None:
     assert not outcome.failure, explain(seed, SECONDS, outcome.failure, "full")
 
 
-@pytest.mark.parametrize("seed", sampled(SEEDS, 3))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_simulation_with_random_faults_violates_no_invariant(seed: int) -> None:
     outcome = run_seed(seed, SECONDS)
     assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
 
 
-@pytest.mark.integration
 def test_fixed_simulation_seeds_exercise_every_feature(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run without violations says nothing about a feature that it never reaches."""
     places = {
@@ -112,7 +112,6 @@ def features_of(cluster: Cluster) -> set[str]:
 
 
 @pytest.mark.parametrize("seed", sorted(FOUND))
-@pytest.mark.integration
 def test_simulation_seed_that_once_found_a_bug_now_passes(seed: int) -> None:
     outcome = run_seed(seed, 60.0, profile_of(seed, FOUND[seed]))
     assert not outcome.failure, explain(seed, 60.0, outcome.failure, FOUND[seed])
@@ -129,7 +128,6 @@ def test_simulation_produces_enough_activity_to_be_meaningful() -> None:
     assert sum(lease_client.renewals for lease_client in cluster.lease_clients) > 5
 
 
-@pytest.mark.integration
 def test_same_simulation_seed_gives_the_same_trace_in_every_process() -> None:
     """The order of sets, which depends on the hashes of strings, must not change a run."""
     assert {profile_of(seed).has_auth for seed in REPLAYED} == {True, False}

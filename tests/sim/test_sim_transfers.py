@@ -24,6 +24,8 @@ from tests.support.sim.scripted import Scripted
 from tests.support.sim.transfer import LIMITS
 from tests.support.sim.world import Death
 
+pytestmark = pytest.mark.integration
+
 SECONDS = 30.0
 
 
@@ -271,7 +273,6 @@ def test_database_for_another_member_is_rejected(scripted: Scripted) -> None:
     assert has_logged(scripted, leader.name, "500 failed to process raft message")
 
 
-@pytest.mark.integration
 def test_simulations_include_successful_and_failed_database_transfers() -> None:
     ended: Counter[bool] = Counter()
     settings = Settings(snapshot_entries=10, catch_up_entries=1)

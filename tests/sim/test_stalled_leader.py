@@ -17,6 +17,8 @@ from tests.support.sim.leases import KEEP_ALIVE
 from tests.support.sim.machine import Process
 from tests.support.sim.scripted import Scripted
 
+pytestmark = pytest.mark.integration
+
 STALL_SECONDS = 30.0
 TTL_SECONDS = 5
 POLL_SECONDS = 0.5

@@ -9,7 +9,8 @@ import pytest
 from tests.support.sim.lateness import PUTS_PER_SECOND, SLOWEST_SYNCS_MAX, find_lateness, send_load
 from tests.support.sim.network import STABLE_SECONDS
 from tests.support.sim.scripted import Scripted
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 CASES = [
     ((2, 2, 20), False),
@@ -20,7 +21,7 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("sync_ms", "kills_leader"), sampled(CASES, 2), ids=str)
+@pytest.mark.parametrize(("sync_ms", "kills_leader"), list(CASES), ids=str)
 def test_members_with_unequal_disks_respond_in_time(
     sync_ms: tuple[int, ...], kills_leader: bool
 ) -> None:

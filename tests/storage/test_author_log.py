@@ -172,6 +172,7 @@ async def test_restarts_delete_no_records_while_there_is_room(member: Member) ->
     assert len(await member.find(range(30))) == 28
 
 
+@pytest.mark.integration
 async def test_addresses_count_against_the_size_limit(member: Member) -> None:
     await member.restart(entries=50)
     for revision in range(2, 502):
@@ -273,6 +274,7 @@ async def test_lookup_parses_only_the_authors_that_it_returns(member: Member, mo
     assert len(parsed) == 1
 
 
+@pytest.mark.integration
 async def test_frozen_disk_leaves_a_gap_that_is_logged(member: Member) -> None:
     member.files.is_thawed.clear()
     dropped = member.fill_queue(2)
@@ -285,6 +287,7 @@ async def test_frozen_disk_leaves_a_gap_that_is_logged(member: Member) -> None:
     assert [line["revisions"] for line in member.lines.lines] == [1]
 
 
+@pytest.mark.integration
 async def test_restore_discards_the_old_records_although_the_queue_is_full(member: Member) -> None:
     member.write(2, "a", "before the restore")
     await member.restart()
@@ -391,6 +394,7 @@ async def test_certificate_is_the_author_only_without_a_user(member: Member) -> 
     assert list(users.values()) == ["cert:apiserver", "cert:apiserver", "ann", "cert:apiserver"]
 
 
+@pytest.mark.integration
 async def test_full_disk_loses_no_earlier_records(member: Member) -> None:
     member.write(2, "a", "ann")
     assert await member.find([2])

@@ -19,6 +19,8 @@ TEST_SECONDS_MAX = {Tier.FAST: 1.0, Tier.INTEGRATION: 60.0}
 """A test that needs more CPU time is named in the report."""
 TIER_SECONDS_MAX = {Tier.FAST: 200, Tier.INTEGRATION: 3000}
 """The CPU time that a tier may need on a usual host (tests/README.md)."""
+MAIN_USES = "tests/console/test_main_uses.py"
+"""These tests stay in the fast tier, so that it starts real programs."""
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
@@ -86,7 +88,8 @@ class Summary:
             return
         tier = Tier(report.tier)
         self._tier_seconds[tier] += report.cpu_seconds
-        if tier in TEST_SECONDS_MAX and report.own_cpu_seconds > TEST_SECONDS_MAX[tier]:
+        may_move = tier in TEST_SECONDS_MAX and not report.nodeid.startswith(MAIN_USES)
+        if may_move and report.own_cpu_seconds > TEST_SECONDS_MAX[tier]:
             self._too_slow[tier, report.nodeid] = report.own_cpu_seconds
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:

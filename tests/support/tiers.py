@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import faulthandler
 import os
+import re
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from pathlib import Path
@@ -49,6 +50,7 @@ DIRECTORIES = {
     "tests/kubernetes_node/": pytest.mark.system("kubernetes"),
 }
 """Markers for all tests in a directory."""
+HIGHER_MODULE = re.compile(rb"^pytestmark = \[?pytest\.mark\.(integration|system)", re.MULTILINE)
 STDERR = pytest.StashKey[int]()
 """A file descriptor for standard error that pytest doesn't capture."""
 
@@ -121,11 +123,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Don't import the directories of higher tiers into every worker of the fast tier."""
-    higher = [config.rootpath / directory for directory in DIRECTORIES]
-    if config.getoption("tier") == "fast" and collection_path in higher:
-        return True
-    return None
+    """Don't import the directories and modules of higher tiers into every worker of the fast
+    tier."""
+    if config.getoption("tier") != "fast":
+        return None
+    if collection_path.match("test_*.py"):
+        return bool(HIGHER_MODULE.search(collection_path.read_bytes())) or None
+    return collection_path in [config.rootpath / directory for directory in DIRECTORIES] or None
 
 
 @pytest.hookimpl(tryfirst=True)

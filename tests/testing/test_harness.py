@@ -20,6 +20,8 @@ from tests.support.access.certificates import Authority
 from tests.support.members.clusters import retry_during_elections
 from tests.support.members.servers import STOPPED, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 120
 RUN_UNTIL_KILLED = """
 import os, sys
@@ -50,7 +52,6 @@ def local_keys(member: Member) -> list[bytes]:
         return [kv.key for kv in services.KVStub(channel).Range(request, timeout=SECONDS_MAX).kvs]
 
 
-@pytest.mark.integration
 def test_cluster_elects_another_leader_while_the_leader_is_paused(keydeck_cluster: Cluster) -> None:
     old = keydeck_cluster.leader()
     old.pause()
@@ -64,7 +65,6 @@ def test_cluster_elects_another_leader_while_the_leader_is_paused(keydeck_cluste
     assert local_keys(old) == [b"missed"]
 
 
-@pytest.mark.integration
 def test_members_start_one_by_one_after_all_have_ended(keydeck_cluster: Cluster) -> None:
     first, second, third = keydeck_cluster.members
     endpoints = keydeck_cluster.endpoints

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 WITH_AETCD = """
 import asyncio
 import sys
@@ -59,7 +61,6 @@ def python(directory: Path, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.integration
 def test_fixtures_work_with_aetcd_under_xdist(tmp_path: Path) -> None:
     (tmp_path / "test_project.py").write_text(WITH_AETCD)
     assert "4 passed" in python(tmp_path, "-m", "pytest", "-n", "2")

@@ -53,6 +53,7 @@ def server(files: Files, **more: object) -> ServerTls:
 # -- allow-lists (rule 6)
 
 
+@pytest.mark.integration
 async def test_only_allowed_common_names_are_accepted(files: Files) -> None:
     tls = server(files, allowed_cns=("alice", "bob"))
     await admitted(tls, files.client(files.authority.issue("bob")))
@@ -61,6 +62,7 @@ async def test_only_allowed_common_names_are_accepted(files: Files) -> None:
             await admitted(tls, files.client(files.authority.issue(name or " ")))
 
 
+@pytest.mark.integration
 async def test_only_allowed_hostnames_are_accepted(files: Files) -> None:
     tls = server(files, allowed_hostnames=("node.example.com", "10.1.2.3"))
     issue = files.authority.issue
@@ -111,6 +113,7 @@ def test_wildcard_in_a_certificate_name_matches_exactly_one_dns_label(
     assert is_valid_for({"subjectAltName": [("DNS", pattern)]}, name) is matches
 
 
+@pytest.mark.integration
 @given(st.text(max_size=20), st.text(max_size=20))
 def test_hostname_check_does_not_raise_on_invalid_names_in_a_certificate(
     pattern: str, host: str
@@ -143,6 +146,7 @@ def test_revoked_certificate_is_refused_on_outgoing_connections(files: Files) ->
     assert not tls.is_allowed(client_side)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
 async def test_revoked_certificates_are_refused_and_the_revocation_list_is_reloaded(
     files: Files, encoding: Encoding
@@ -207,6 +211,7 @@ class Presenting:
         return list(self._chain)
 
 
+@pytest.mark.integration
 @given(st.data())
 def test_unparsable_certificates_are_rejected(data: st.DataObject) -> None:
     good = ssl.PEM_cert_to_DER_cert(SAMPLE.certificate.decode())
@@ -234,6 +239,7 @@ def test_negative_serial_number_is_rejected() -> None:
         presented_serials(Presenting(negative))  # type: ignore[arg-type]
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=300))
 def test_invalid_revocation_list_is_rejected(tmp_path_factory: Any, data: bytes) -> None:
     path = tmp_path_factory.getbasetemp() / "rubbish.crl"

@@ -117,6 +117,7 @@ def test_subject_that_differs_from_the_cas_only_in_spelling_is_reported(files: F
     assert "same subject" in peer_tls_problem(settings)
 
 
+@pytest.mark.integration
 def test_certificate_named_like_its_ca_is_reported_only_where_it_is_verified(files: Files) -> None:
     cert, key = named_like_its_ca(files)
     assert cert in peer_tls_problem(TlsSettings(cert, key))

@@ -38,6 +38,7 @@ async def test_next_handshake_uses_the_new_certificate(files: Files) -> None:
     assert warnings.lines == []
 
 
+@pytest.mark.integration
 async def test_previous_certificate_stays_in_use_if_the_new_files_are_invalid(files: Files) -> None:
     warnings = Warnings([])
     tls = ServerTls(files.settings(), warnings)
@@ -56,6 +57,7 @@ async def test_previous_certificate_stays_in_use_if_the_new_files_are_invalid(fi
     assert "no such file or directory" in warnings.lines[-1]
 
 
+@pytest.mark.integration
 async def test_next_handshake_uses_the_replaced_ca_certificate(
     files: Files, tmp_path: Path
 ) -> None:

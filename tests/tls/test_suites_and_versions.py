@@ -80,6 +80,7 @@ def test_handshake_failures_have_the_error_texts_of_go(files: Files, tmp_path: P
     assert ServerTls.explain(ConnectionResetError()) == "EOF"
 
 
+@pytest.mark.integration
 def test_certificates_without_key_identifiers_are_accepted() -> None:
     """Go accepts them too; Python's default contexts reject them from 3.13 on."""
     assert not client_context().verify_flags & ssl.VERIFY_X509_STRICT

@@ -14,6 +14,8 @@ from kvserver.tools.container_health import problem_of
 from tests.support.access.certificates import Authority
 from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 120
 
 

@@ -91,6 +91,7 @@ async def test_hpack_bomb_is_rejected_without_being_decompressed(run: Running) -
     await client.close()
 
 
+@pytest.mark.integration
 async def test_client_may_cancel_streams_in_proportion_to_its_finished_calls(run: Running) -> None:
     client = await RawClient.connect(run.port)
     for number in range(300):

@@ -171,6 +171,7 @@ async def test_malformed_header_field_fails_only_its_own_call(
         await client.close()
 
 
+@pytest.mark.integration
 async def test_messages_of_one_stream_do_not_delay_other_connections() -> None:
     async with running() as run:
         busy = await RawClient.connect(run.port)

@@ -10,6 +10,8 @@ from kvserver.transport.http2 import frames, unary_call
 from kvserver.transport.http2.frame_writer import FrameWriter
 from tests.transport.running import H2Client, message, running, wait_for
 
+pytestmark = pytest.mark.integration
+
 SIZES = (0, 1, 250, 251, 300, 16_378, 16_379, 16_380, 30_000)
 """Message sizes around the limits of one length byte and of one frame."""
 REQUEST_BYTES_MAX = 16_378

@@ -45,6 +45,7 @@ async def test_response_respects_a_tiny_flow_control_window(window: int) -> None
         await client.close()
 
 
+@pytest.mark.integration
 async def test_fifty_megabytes_are_streamed_with_default_windows() -> None:
     async with running() as run:
         run.service.chunks, run.service.chunk = 1600, b"q" * 32_763
@@ -169,6 +170,7 @@ async def test_client_that_stops_reading_a_stream_blocks_only_that_stream() -> N
         await run.until(lambda: run.open_connections == 0)
 
 
+@pytest.mark.integration
 async def test_server_stops_parsing_requests_while_its_send_buffer_is_full() -> None:
     limits = TransportLimits(socket_high_water_bytes=16 * 1024, flush_bytes=16 * 1024)
     async with running(limits) as run:

@@ -149,6 +149,7 @@ async def test_oversized_message_is_rejected_based_on_its_length_prefix(
     )
 
 
+@pytest.mark.integration
 async def test_decompression_bomb_is_rejected(client: H2Client) -> None:
     bomb = message(gzip.compress(bytes(30 * 1024 * 1024)), compressed=True)
     stream = client.request("/pkg.Svc/Echo", None, [("grpc-encoding", "gzip")], end=False)

@@ -37,6 +37,7 @@ async def test_unary_handler_can_be_a_coroutine(run: Running, channel: grpc.aio.
     assert await channel.unary_unary("/pkg.Svc/Slowly")(b"hello") == b"hello"
 
 
+@pytest.mark.integration
 async def test_concurrent_unary_calls_are_answered(run: Running, channel: grpc.aio.Channel) -> None:
     call = channel.unary_unary("/pkg.Svc/Later")
     bodies = [b"%d" % n for n in range(300)]
@@ -227,6 +228,7 @@ async def test_stream_can_have_a_deadline(run: Running, channel: grpc.aio.Channe
     await wait_for(run.service.cancelled)
 
 
+@pytest.mark.integration
 async def test_server_stream_delivers_all_messages(run: Running, channel: grpc.aio.Channel) -> None:
     run.service.chunks, run.service.chunk = 200, b"y" * 32_768
     received = [len(body) async for body in channel.unary_stream("/pkg.Svc/Source")(b"go")]
@@ -241,6 +243,7 @@ async def test_stream_without_messages_gets_a_trailers_only_response(
     assert await call.code() == grpc.StatusCode.OK
 
 
+@pytest.mark.integration
 async def test_requests_from_grpcio_are_parsed_by_the_fast_path(run: Running) -> None:
     """No header list is parsed twice, and no message is assembled from parts."""
     async with grpc.aio.insecure_channel(run.target) as channel:

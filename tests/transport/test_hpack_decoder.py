@@ -15,6 +15,8 @@ from kvserver.transport.http2 import huffman
 from kvserver.transport.http2.hpack_decoder import BLOCKS_MAX, HEADS_MAX, HeaderDecoder
 from kvserver.transport.http2.request_head import RequestHead
 
+pytestmark = pytest.mark.integration
+
 
 class CountingFactory:
     """A head factory that counts its calls."""

@@ -271,6 +271,7 @@ async def test_request_that_asks_to_upgrade_to_an_unknown_protocol_keeps_its_bod
         ]
 
 
+@pytest.mark.integration
 async def test_many_pipelined_upgrade_requests_are_all_answered(run: Running) -> None:
     upgrade = get("/x", "Connection: Upgrade", "Upgrade: h2c", close=False)
     answers = await exchange(run.port, upgrade * 3000 + get("/last"))

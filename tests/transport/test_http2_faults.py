@@ -104,6 +104,7 @@ CONNECTION_FAULTS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("data", "code"), CONNECTION_FAULTS.values(), ids=CONNECTION_FAULTS)
 async def test_connection_error_is_answered_with_goaway(
     run: Running, data: bytes, code: int

@@ -41,6 +41,7 @@ async def test_megabyte_of_metadata_reaches_the_handler() -> None:
         assert run.service.calls[0].metadata["token"] == TOKEN
 
 
+@pytest.mark.integration
 async def test_megabyte_of_http1_headers_is_accepted() -> None:
     async with running() as run:
         reader, writer = await asyncio.open_connection("127.0.0.1", run.port)
@@ -104,6 +105,7 @@ async def test_long_huffman_string_is_decoded_frame_by_frame(
         await client.close()
 
 
+@pytest.mark.integration
 @given(
     st.lists(
         st.tuples(st.sampled_from([b"te", b"x", b"cookie"]), st.binary(max_size=300), st.booleans())

@@ -175,6 +175,7 @@ async def test_pipelined_large_http_bodies_are_all_answered() -> None:
         writer.close()
 
 
+@pytest.mark.integration
 async def test_large_responses_are_sent_oldest_first_and_values_overtake_them() -> None:
     async with running() as run:
         hello = frames.PREFACE + frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 2**30)])

@@ -70,6 +70,7 @@ HOLDING: dict[str, Callable[[], bytes]] = {
 """Each input makes the server hold about 400 kB."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("data", HOLDING.values(), ids=HOLDING)
 async def test_connections_above_the_limit_are_closed_and_others_are_served(
     run: Running, data: Callable[[], bytes]
@@ -117,6 +118,7 @@ async def test_message_stays_compressed_until_it_is_handled(run: Running, method
     await client.close()
 
 
+@pytest.mark.integration
 async def test_traffic_far_above_the_limit_closes_nothing(run: Running) -> None:
     window = frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 2**30)])
     client = await RawClient.connect(run.port)

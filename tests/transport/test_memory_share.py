@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -36,6 +37,7 @@ def test_ordinary_work_leaves_room_for_smaller_work() -> None:
     assert other.has_room(100_000)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(ORDINARY_BYTES + 1, 99 * MB) | st.none())))
 def test_no_large_work_takes_the_room_of_ordinary_work(steps) -> None:
     share = Share("test", 64 * MB)
@@ -102,6 +104,7 @@ def test_batches_shrink_so_that_lagging_streams_leave_room() -> None:
     assert other.has_room(100_000)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(MB // 10, 30 * MB))), st.randoms())
 def test_all_work_starts_and_exceeds_the_share_by_one_piece_at_most(work, random) -> None:
     loop = ManualLoop()

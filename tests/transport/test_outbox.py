@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from kvserver.proto import rpc_pb2
 from kvserver.transport.outbox import Outbox
 from tests.support.members.in_process import running
@@ -71,6 +73,7 @@ class CountingOutbox:
         self.outbox.flush()
 
 
+@pytest.mark.integration
 async def test_response_to_a_write_is_sent_in_the_event_loop_iteration_that_applies_the_write(
     tmp_path: Path,
 ) -> None:

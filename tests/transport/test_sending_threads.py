@@ -21,6 +21,8 @@ from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads, rest_o
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import WAIT_SECONDS, Running, message, running
 
+pytestmark = pytest.mark.integration
+
 HELLO = (
     frames.PREFACE
     + frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 2**31 - 1)])
@@ -101,7 +103,6 @@ async def test_two_large_streams_sent_by_threads_arrive_unchanged(
         await client.close()
 
 
-@pytest.mark.integration
 async def test_client_that_pauses_reading_receives_all_data(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -349,6 +349,7 @@ async def test_burst_of_1000_handshakes_is_served(certificates: Certificates) ->
         assert await asyncio.to_thread(burst, run.port) == {b"HTTP/1.1 200"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sent_before", [0, 6], ids=["whole", "in two parts"])
 async def test_event_loop_runs_between_the_handshakes_of_a_burst(
     certificates: Certificates, sent_before: int
@@ -520,11 +521,13 @@ async def test_server_name_of_a_client_hello_is_parsed(
         assert server_name_of(hello[:end]) in (name, "")
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=400))
 def test_invalid_client_hello_has_no_server_name(data: bytes) -> None:
     assert isinstance(server_name_of(b"\x16\x03\x01\x00\x00\x01" + data), str)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["h2", "http/1.1"])
 async def test_unread_output_below_tls_counts_towards_the_memory_limit(
     certificates: Certificates, protocol: str
@@ -622,6 +625,7 @@ def shake_hands_with_chain(certificates: Certificates, chain: Path, chain_bytes:
     return layer
 
 
+@pytest.mark.integration
 def test_long_certificate_chain_is_accepted_and_counts_as_several_sessions(
     certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -629,6 +633,7 @@ def test_long_certificate_chain_is_accepted_and_counts_as_several_sessions(
     assert shake_hands_with_chain(certificates, tmp_path / "chain", 25_000).memory_bytes > 500_000
 
 
+@pytest.mark.integration
 def test_oversized_handshake_is_refused_with_advice(
     certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -653,6 +658,7 @@ def test_listener_with_client_certificates_keeps_its_ciphers_and_versions(
         unconnected_layer(server).shake_hands(client_hello(client))
 
 
+@pytest.mark.integration
 async def test_listener_begins_several_handshakes_per_iteration(certificates: Certificates) -> None:
     count, hello = 32, client_hello(client_context(certificates, ["h2"]))
     limits = TransportLimits(accepts_per_iteration=8)

@@ -73,6 +73,7 @@ class Waiting:
 # Deadlines
 
 
+@pytest.mark.integration
 @given(st.lists(st.floats(0.0, 100.0), max_size=30))
 @settings(deadline=None)
 def test_deadline_fires_at_most_one_timer_interval_late(seconds: list[float]) -> None:
@@ -263,6 +264,7 @@ def decompressed(message: bytes | framing.Compressed, encoding: bytes, size_max:
     return framing.decompress(message.data, encoding, size_max)
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.tuples(st.binary(max_size=300), st.booleans()), max_size=6),
     st.lists(st.integers(1, 50), max_size=100),
@@ -286,6 +288,7 @@ def test_messages_split_at_any_position_are_reassembled(
     assert reader.held_bytes == 0
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=200), st.sampled_from([b"identity", b"gzip", b"deflate"]))
 @settings(deadline=None)
 def test_parsing_random_bytes_yields_grpc_messages_or_an_error(
@@ -309,6 +312,7 @@ def test_message_of_exactly_the_maximum_size_is_accepted() -> None:
 # Header blocks and frames
 
 
+@pytest.mark.integration
 @given(st.text(max_size=60))
 @settings(deadline=None)
 def test_grpc_message_header_is_encoded_to_printable_text_and_decoded_back(message: str) -> None:
@@ -321,6 +325,7 @@ def test_grpc_message_header_is_encoded_to_printable_text_and_decoded_back(messa
     assert unquote(encoded, errors="strict") == message.encode("utf-8", "replace").decode()
 
 
+@pytest.mark.integration
 @given(
     st.integers(100, 599),
     st.lists(

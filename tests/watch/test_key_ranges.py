@@ -15,6 +15,8 @@ from kvserver.watch.synced_watchers import PREFIX_LENGTHS_MAX, SyncedWatchers, i
 from kvserver.watch.watcher import NUL, Watcher
 from tests.watch.fakes import HubHarness
 
+pytestmark = pytest.mark.integration
+
 KEYS = st.binary(min_size=1, max_size=3).map(lambda b: bytes(c % 4 * 85 for c in b))
 ENDS = st.one_of(st.none(), KEYS)
 

@@ -18,6 +18,7 @@ def revisions(responses: list[rpc_pb2.WatchResponse]) -> list[int]:
     return [e.kv.mod_revision for r in responses for e in r.events]
 
 
+@pytest.mark.integration
 def test_history_replay_is_sent_in_batches_of_a_thousand_revisions(
     harness: HubHarness,
 ) -> None:  # case 20, V5
@@ -38,6 +39,7 @@ def test_replay_batches_never_split_a_revision(harness: HubHarness) -> None:  # 
     assert [len(r.events) for r in batches] == [3000, 300]
 
 
+@pytest.mark.integration
 def test_catch_up_step_does_a_bounded_amount_of_work(harness: HubHarness) -> None:
     for _ in range(5000):
         harness.put(b"a")
@@ -50,6 +52,7 @@ def test_catch_up_step_does_a_bounded_amount_of_work(harness: HubHarness) -> Non
     assert revisions(harness.take()) == list(range(2, 5002))
 
 
+@pytest.mark.integration
 def test_only_a_start_in_the_part_that_was_read_needs_another_pass(harness: HubHarness) -> None:
     for _ in range(5000):
         harness.put(b"a")
@@ -70,6 +73,7 @@ def test_response_that_ends_early_claims_no_later_revision() -> None:
     assert all(r.header.revision == r.events[-1].kv.mod_revision for r in batches)
 
 
+@pytest.mark.integration
 def test_batch_limit_counts_only_revisions_of_the_watched_range(harness: HubHarness) -> None:  # V5
     for number in range(3000):
         harness.put(b"a" if number % 2 else b"b")
@@ -81,6 +85,7 @@ def test_batch_limit_counts_only_revisions_of_the_watched_range(harness: HubHarn
         assert [len(r.events) for r in of_watcher] == [0, 1000, 500]
 
 
+@pytest.mark.integration
 def test_history_longer_than_a_batch_is_replayed_completely() -> None:
     harness = HubHarness(limits=WorkLimits(batch_events_max=1500))
     for _ in range(4000):
@@ -100,6 +105,7 @@ def test_large_records_make_a_history_batch_end_early() -> None:
     assert [len(r.events) for r in batches] == [257, 257, 86]
 
 
+@pytest.mark.integration
 def test_revision_with_many_events_is_read_in_steps_and_sent_in_one_response(
     harness: HubHarness,
 ) -> None:  # V4
@@ -142,6 +148,7 @@ def test_compaction_after_a_mass_deletion_cancels_no_watcher_whose_send_buffer_i
         harness.stream.resume()
 
 
+@pytest.mark.integration
 def test_small_deletion_does_not_wait_for_another_streams_mass_deletion(
     harness: HubHarness,
 ) -> None:
@@ -162,6 +169,7 @@ def test_small_deletion_does_not_wait_for_another_streams_mass_deletion(
     assert queue() is None
 
 
+@pytest.mark.integration
 def test_watcher_catches_up_under_heavy_writes(harness: HubHarness) -> None:
     keys = [b"%d" % number for number in range(100)]
     harness.create(b"a", start_revision=1)
@@ -172,6 +180,7 @@ def test_watcher_catches_up_under_heavy_writes(harness: HubHarness) -> None:
     assert harness.hub.slow_watcher_count == 0
 
 
+@pytest.mark.integration
 def test_many_watchers_of_a_busy_range_catch_up_under_heavy_writes(harness: HubHarness) -> None:
     for _ in range(600):
         harness.create(b"a", b"b", start_revision=1)
@@ -182,6 +191,7 @@ def test_many_watchers_of_a_busy_range_catch_up_under_heavy_writes(harness: HubH
     assert harness.hub.slow_watcher_count == 0
 
 
+@pytest.mark.integration
 def test_watcher_from_a_recent_revision_does_not_wait_for_long_replays() -> None:
     harness = HubHarness(limits=WorkLimits(batch_events_max=200))
     for _ in range(4000):
@@ -196,6 +206,7 @@ def test_watcher_from_a_recent_revision_does_not_wait_for_long_replays() -> None
     assert revisions(harness.sink.read()) == [4002]
 
 
+@pytest.mark.integration
 def test_history_is_not_read_twice_for_a_slow_watcher(harness: HubHarness) -> None:
     for _ in range(4000):
         harness.put(b"a")
@@ -219,6 +230,7 @@ def test_large_history_records_are_read_a_few_at_a_time(harness: HubHarness) -> 
     assert harness.history.read_limits[-1] == 1
 
 
+@pytest.mark.integration
 def test_one_read_of_the_history_serves_many_watchers(harness: HubHarness) -> None:
     for _ in range(500):
         harness.put(b"a", b"b")
@@ -231,6 +243,7 @@ def test_one_read_of_the_history_serves_many_watchers(harness: HubHarness) -> No
     assert sum(len(r.events) for r in responses) == 200 * 500 + 2 * 402
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("order", [1, -1])
 def test_watchers_with_different_start_revisions_share_a_pass_over_the_history(order: int) -> None:
     harness = HubHarness(limits=WorkLimits(batch_events_max=200, recent_revisions_max=20))
@@ -277,6 +290,7 @@ def test_events_written_during_a_history_replay_are_sent_after_the_replayed_even
     assert seen == list(range(2, harness.history.revision + 1))
 
 
+@pytest.mark.integration
 def test_new_watchers_do_not_keep_older_watchers_from_catching_up(harness: HubHarness) -> None:
     for _ in range(2000):
         harness.put(b"a")
@@ -317,6 +331,7 @@ def test_slow_watch_stream_does_not_delay_other_streams(harness: HubHarness) -> 
     assert revisions(fast.read()) == list(range(2, 22))
 
 
+@pytest.mark.integration
 def test_replay_resumes_after_the_send_buffer_was_full(harness: HubHarness) -> None:  # D1
     for _ in range(3500):
         harness.put(b"a")

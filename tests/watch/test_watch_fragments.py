@@ -94,6 +94,7 @@ def test_slow_client_gets_all_fragments_of_large_responses() -> None:  # D1
     ]
 
 
+@pytest.mark.integration
 def test_fragments_of_a_revision_with_many_events_stay_below_the_size_limit() -> None:  # D6
     harness = HubHarness(fragment_bytes=50_000)
     changes = [(b"k%04d" % number, b"v" * (1000 if number < 200 else 1)) for number in range(5000)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from copy import copy
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -14,6 +15,8 @@ from kvserver.watch import deletion_sender as deletion_sender
 from kvserver.watch.stream import WatchStream
 from tests.support.models.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, new_hub
+
+pytestmark = pytest.mark.integration
 
 KEYS = [b"a", b"ab", b"b", b"ba", b"c"]
 keys = st.sampled_from(KEYS)

@@ -98,6 +98,7 @@ def test_lease_revocation_sends_delete_events(
     assert events[0].kv == kv_pb2.KeyValue(key=b"b", mod_revision=5)
 
 
+@pytest.mark.integration
 def test_replay_of_many_revisions_is_complete(watched: WatchedStore) -> None:  # case 20
     for number in range(2500):
         watched.put(b"k%d" % (number % 7), b"%d" % number)

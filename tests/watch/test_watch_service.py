@@ -117,6 +117,7 @@ async def test_watch_stream_stays_open_after_the_client_closes_its_sending_side(
     client.call.cancel()
 
 
+@pytest.mark.integration
 async def test_client_disconnect_removes_its_watchers(served: Served) -> None:  # W14
     client = served.open()
     await client.create(b"a")
@@ -221,6 +222,7 @@ async def test_learner_refuses_watches(served: Served) -> None:  # M3
     assert details == "etcdserver: rpc not supported for learner"
 
 
+@pytest.mark.integration
 async def test_slow_watch_client_eventually_receives_all_events(served: Served) -> None:  # D1
     client = served.open()
     await client.create(b"a")

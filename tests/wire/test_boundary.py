@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 VARINT_NAME = re.compile("varint", re.IGNORECASE)
 TAG = re.compile(r"""b["'](?:%b)*\\x([0-7][0-9a-f])""", re.IGNORECASE)

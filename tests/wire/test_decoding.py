@@ -98,6 +98,7 @@ def test_varint_of_more_than_64_bits_is_proposed_without_the_excess() -> None:
     assert request.SerializeToString() == PUT + b"\x18\x01"
 
 
+@pytest.mark.integration
 @given(st.data())
 def test_python_decoder_agrees_with_protobuf(data: st.DataObject) -> None:
     """The inputs have repeated fields, merged messages and changing `oneof`s."""
@@ -152,6 +153,7 @@ def test_decoder_for_trusted_input_still_rejects_a_truncated_message() -> None:
         decode_trusted(rpc_pb2.TxnRequest, nested(b"\x12\x05", 80))
 
 
+@pytest.mark.integration
 def test_decoded_request_does_not_keep_the_memory_of_replaced_fields() -> None:
     def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE

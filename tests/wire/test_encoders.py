@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from google.protobuf.descriptor_pb2 import SourceCodeInfo
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.proto import internal_pb2, kv_pb2, legacy_pb2, raft_pb2, rpc_pb2
 from kvserver.wire import fields, internal_request, raftpb, responses, watch_response
+
+pytestmark = pytest.mark.integration
 
 numbers = st.integers(0, 300) | st.integers(16_000, 17_000) | st.integers(0, 2**63 - 1)
 positive = numbers.filter(bool)

@@ -26,6 +26,7 @@ FIELDS = st.one_of(
 )
 
 
+@pytest.mark.integration
 @given(st.lists(FIELDS))
 def test_written_fields_are_read_back_in_order(fields: list[WireField]) -> None:
     assert parse_fields(b"".join(write_field(*field) for field in fields)) == fields

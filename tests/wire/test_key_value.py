@@ -19,6 +19,8 @@ from kvserver.storage.mvcc.revision import (
 from kvserver.wire import key_value
 from kvserver.wire.varint import read_varint, varint
 
+pytestmark = pytest.mark.integration
+
 numbers = st.one_of(
     st.integers(1, 300), st.integers(1, 2**63 - 1), st.sampled_from([2**k for k in range(63)])
 )

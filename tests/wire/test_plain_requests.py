@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -16,6 +17,8 @@ from kvserver.wire.plain_requests import (
     put_in,
     txn_in,
 )
+
+pytestmark = pytest.mark.integration
 
 KEYS = st.binary(min_size=1, max_size=300)
 LEASES = st.one_of(st.just(0), st.integers(1, 2**63 - 1))

@@ -1,10 +1,13 @@
 """Encoded response headers (spec/kv.md H1)."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.proto import rpc_pb2
 from kvserver.wire.response_header import ResponseHeaderEncoder
+
+pytestmark = pytest.mark.integration
 
 
 @given(

@@ -64,6 +64,7 @@ def test_frame_length_field_encodes_the_record_size_and_the_padding(size: int) -
     assert (field[7] & 0x80 != 0) == (size % 8 != 0)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(UINT64, UINT64, st.sampled_from(EntryType), st.binary(max_size=40))))
 def test_entries_are_encoded_as_protobuf_would(
     rows: list[tuple[int, int, EntryType, bytes]],
@@ -154,6 +155,7 @@ def test_unreadable_metadata_raises_a_wal_error() -> None:
         decode_metadata(b"\xff")
 
 
+@pytest.mark.integration
 @given(st.sampled_from(RecordType), st.binary(min_size=1, max_size=300), st.integers(0, 2**32 - 1))
 def test_intact_frame_end_returns_none_for_a_truncated_record_or_a_wrong_crc(
     kind: RecordType, data: bytes, crc: int

@@ -47,6 +47,7 @@ def test_file_gives_the_same_result_however_it_is_saved(saved):
     )
 
 
+@pytest.mark.integration
 def test_random_export_is_read_back_unchanged():
     rng = random.Random(1)
     pieces = [

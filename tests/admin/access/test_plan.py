@@ -15,7 +15,6 @@ from kvserver.auth.checker import Checker
 from kvserver.auth.identity import Identity
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.auth.fakes import make_store, permission
-from tests.support.tiers import sampled
 
 USERS = ("ann", "bob", "cem", "dee")
 ROLES = ("r1", "r2", "r3", "r4")
@@ -164,7 +163,8 @@ def with_new_role_names(listed):
     return Directory(roles, users)
 
 
-@pytest.mark.parametrize("seed", sampled(range(8)))
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("edits", [1, 3, 10])
 def test_random_import_is_safe_in_every_state(seed, edits):
     rng = random.Random(seed * 100 + edits)

@@ -46,6 +46,7 @@ def findings(clients: list[Client], **status):
     return list(check_hashes(clients[0], health_of(members_of(clients, **status))))
 
 
+@pytest.mark.integration
 def test_equal_members_give_no_finding(clients: list[Client]) -> None:
     assert findings(clients[:2]) == []
 
@@ -79,6 +80,7 @@ def test_member_that_is_down_is_named(clients: list[Client]) -> None:
     assert finding.summary.startswith("The data of m3 wasn't compared")
 
 
+@pytest.mark.integration
 def test_members_with_different_compactions_are_not_compared(tmp_path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path / "m1") as [m1],

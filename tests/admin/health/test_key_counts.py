@@ -15,6 +15,8 @@ from tests.support.members.clusters import running_cluster
 from tests.support.members.observations import health_of, responding
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds
 
+pytestmark = pytest.mark.integration
+
 
 def health_with(*servers: ServerProcess) -> Health:
     numbered = enumerate(servers, start=1)

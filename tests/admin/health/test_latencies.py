@@ -40,6 +40,7 @@ async def examine(member: in_process.Member) -> Health:
         return await asyncio.to_thread(doctor_checks.examine, client, 60)
 
 
+@pytest.mark.integration
 async def test_hanging_commit_is_reported_but_changes_no_health_check(
     tmp_path: Path, release: threading.Event
 ) -> None:
@@ -57,6 +58,7 @@ async def test_hanging_commit_is_reported_but_changes_no_health_check(
     assert member.log.find(SLOW_COMMIT)[0]["local-member-id"] == health.rows[0].member.hex_id
 
 
+@pytest.mark.integration
 async def test_commit_has_no_age_while_a_replaced_file_is_closed(
     tmp_path: Path, release: threading.Event
 ) -> None:
@@ -77,6 +79,7 @@ async def test_commit_has_no_age_while_a_replaced_file_is_closed(
     assert re.search(r"^keydeck_backend_commit_age_seconds 0(\.0)?$", metrics, re.MULTILINE)
 
 
+@pytest.mark.integration
 async def test_disks_are_not_called_fast_without_a_finished_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,6 +76,7 @@ def test_cut_link_of_a_learner_counts_only_for_its_promotion() -> None:
     assert plan.is_ready and plan.after.survives == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [3, 4, 5])
 def test_tolerated_failures_leave_a_connected_majority_for_any_cut_links(size: int) -> None:
     numbers = range(1, size + 1)

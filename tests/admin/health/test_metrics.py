@@ -22,6 +22,8 @@ from kvserver.proto import rpc_pb2
 from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.servers import kinds, program, wait_until
 
+pytestmark = pytest.mark.integration
+
 FSYNC = LATENCIES["fsync"]
 
 

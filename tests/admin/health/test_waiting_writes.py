@@ -146,6 +146,7 @@ def test_failed_writes_of_a_healthy_cluster_cause_no_probe(readings, monkeypatch
     assert not quorum_checks.with_waiting_writes(health.rows, seconds_min=0)
 
 
+@pytest.mark.integration
 async def test_doctor_needs_no_other_writer_to_find_that_nothing_is_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

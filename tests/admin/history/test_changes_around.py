@@ -29,6 +29,7 @@ def search(seconds: float, revisions: range, time_of: Callable[[int], int]) -> A
     return changes_around(seconds, revisions, read)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.integers(1, 9), st.booleans())), st.integers(1, 10))
 def test_newest_earlier_change_is_chosen_despite_gaps(
     changes: list[tuple[int, bool]], seconds: int
@@ -63,6 +64,7 @@ def test_wrongly_dated_write_affects_only_the_times_next_to_it(wrong: int, wrong
             assert (found.revision, found.latest) == (current, current)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("error", [-START + 1, -1500, 1500, 10**9])
 @pytest.mark.parametrize("wrong", [500_000, 502_000, 999_999])
 def test_wrong_time_in_a_sample_of_a_long_history_is_ignored(wrong: int, error: int) -> None:

@@ -39,6 +39,7 @@ def test_secret_in_a_kubernetes_object_is_masked() -> None:
     assert lines(before, after) == ["data.a: hidden text changed"]
 
 
+@pytest.mark.integration
 def test_list_items_of_a_real_deployment_are_named() -> None:
     values = [write.value for write in recorded_writes() if write.key == DEPLOYMENT]
     found = [line for pair in pairwise(values) for line in lines(*pair)]

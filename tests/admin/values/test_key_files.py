@@ -46,6 +46,7 @@ def read(data: bytes, kind: str = "ndjson", **options: bool) -> dict[str, str]:
     return {entry.key.decode(): entry.value.decode() for entry in entries}
 
 
+@pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(
     st.lists(
@@ -67,6 +68,7 @@ PIECES = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_yaml_export_of_random_syntax_is_read_back_by_both_parsers(seed: int) -> None:
     chance = random.Random(seed)
@@ -297,6 +299,7 @@ BAD = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("kind", "text", "message"), BAD, ids=range(len(BAD)))
 def test_invalid_file_is_refused_with_the_place_and_the_cause(kind, text, message) -> None:
     with pytest.raises(KeyFileError, match=re.escape(message)):

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from kvserver.admin.values import line_diff
 from kvserver.admin.values.line_diff import Edit, changes, hunks
 
+pytestmark = pytest.mark.integration
+
 LINES = st.lists(st.sampled_from("abc"), max_size=30)
 
 

@@ -14,7 +14,6 @@ from kvserver.admin.values.secret_masks import MASK, has_secrets, labelled, mask
 from tests.fuzz.choices import Choices
 from tests.fuzz.planted_secrets import planted_secrets
 from tests.fuzz.targets.masking import check
-from tests.support.tiers import sampled
 
 DOTS = MASK.decode()
 HELM_SECRET = """\
@@ -35,7 +34,8 @@ data:
 """
 
 
-@pytest.mark.parametrize("seed", sampled(range(10), 2))
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", range(10))
 def test_planted_secrets_are_masked_and_ordinary_settings_stay_visible(seed: int) -> None:
     source = Random(seed)
     for _ in range(500):
@@ -231,6 +231,7 @@ def test_aliases_are_followed_without_expanding_them() -> None:
     assert b"hunter2" not in masked(f"a0: &a0 {{a: hunter2}}\n{levels}secrets: *a60".encode())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "unit",
     [

@@ -87,6 +87,7 @@ TREES = st.recursive(
 )
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(TREES, TREES, st.sampled_from([json.dumps, yaml.safe_dump]))
 def test_only_equal_documents_have_no_differences(old, new, dump) -> None:

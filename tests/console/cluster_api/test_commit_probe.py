@@ -15,7 +15,7 @@ from kvserver.admin.health.facts import WaitingWrites
 from kvserver.client import Client
 from tests.console.support.store import CALL_SECONDS_MAX
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from console.cluster_api import read_slots
 from console.domain.byte_text import show
 from console.domain.records import Key
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def taken(monkeypatch) -> queue.Queue:

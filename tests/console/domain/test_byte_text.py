@@ -12,11 +12,13 @@ def test_bytes_converted_to_text_and_back_are_unchanged(data: bytes) -> None:
     assert parse(show(data)) == data
 
 
+@pytest.mark.integration
 @given(st.text(max_size=40).map(str.encode))
 def test_utf8_bytes_converted_to_text_and_back_are_unchanged(data: bytes) -> None:
     assert parse(show(data)) == data
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=30), st.binary(max_size=30))
 def test_different_bytes_are_shown_as_different_text(first: bytes, second: bytes) -> None:
     assert (show(first) == show(second)) == (first == second)

@@ -89,6 +89,7 @@ def test_words_that_resemble_escapes_cause_no_backtracking() -> None:
     assert not Needle.parse("n " * 20 + "q", in_values=True).find(key)
 
 
+@pytest.mark.integration
 @given(
     st.text("aZß2nt§\xa0 \n\t\0\x1b\x85\u2028-._:'\"\\|#😀", max_size=8), st.booleans(), st.data()
 )

@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from console.domain.paging import Page
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_range
 
+pytestmark = pytest.mark.integration
+
 
 @given(st.binary(max_size=8), st.binary(min_size=1, max_size=10))
 def test_prefix_range_contains_exactly_the_keys_with_the_prefix(prefix: bytes, key: bytes) -> None:

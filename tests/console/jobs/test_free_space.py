@@ -134,6 +134,7 @@ def test_followers_are_defragmented_before_the_leader(cluster, operator, fake) -
     assert list(cluster.leader_transfers.values_list("term", "member")) == [(2, "3")]
 
 
+@pytest.mark.integration
 def test_full_learner_is_left_out_and_named(cluster, operator, fake, monkeypatch) -> None:
     fake.full_learner = 3
     usage = Usage(Poll(fake.read_health(), {}, {}), dict.fromkeys((1, 2, 3), 0))
@@ -147,6 +148,7 @@ def test_full_learner_is_left_out_and_named(cluster, operator, fake, monkeypatch
     assert Job.objects.get().detail == f"m3 is still 100 % full. {FULL_LEARNER}"
 
 
+@pytest.mark.integration
 def test_full_member_that_is_cut_off_is_left_out(cluster, operator, fake, monkeypatch) -> None:
     fake.full_and_cut_off = 3
     fake.disarm = lambda alarm: setattr(fake, "full_and_cut_off", 0)
@@ -186,6 +188,7 @@ def test_leader_that_regains_the_leadership_is_not_defragmented(cluster, operato
     assert "m1 is the leader again" in job.detail
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("program", "moves"), [(Server.ETCD, [(1, 3)]), (Server.KEYDECK, [])])
 def test_job_for_only_the_leader_transfers_the_leadership_of_etcd(
     cluster, operator, fake, monkeypatch, program, moves
@@ -226,6 +229,7 @@ def test_sole_member_needs_no_leadership_transfer(cluster, operator, fake) -> No
     assert successor(fake.read_health(), sole_member) is None
 
 
+@pytest.mark.integration
 def test_aborted_defragmentation_skips_the_remaining_members(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
     browser = browser_of(operator)
@@ -244,6 +248,7 @@ def test_user_can_abort_a_job_from_its_page(cluster, operator, fake) -> None:
     assert AuditRow.objects.get().action == "abort job"
 
 
+@pytest.mark.integration
 def test_defragmentation_continues_only_when_all_members_respond(cluster, operator, fake) -> None:
     fake.at[3] = lambda: fake.down.add(2)
     fake.at["pause"] = lambda: fake.down.clear() if fake.pauses == 5 else None
@@ -251,6 +256,7 @@ def test_defragmentation_continues_only_when_all_members_respond(cluster, operat
     assert fake.pauses == 5
 
 
+@pytest.mark.integration
 def test_unhealthy_cluster_ends_the_defragmentation_job(cluster, operator, fake) -> None:
     fake.at[3] = lambda: fake.down.add(2)
     job = start(cluster, operator, fake)
@@ -259,6 +265,7 @@ def test_unhealthy_cluster_ends_the_defragmentation_job(cluster, operator, fake)
     assert re.findall(r"m\d", job.detail) == ["m2"]
 
 
+@pytest.mark.integration
 def test_job_goes_on_without_a_member_only_if_the_user_has_accepted_that(
     cluster, operator, fake
 ) -> None:
@@ -339,6 +346,7 @@ def test_only_a_job_without_heartbeats_is_marked_as_interrupted(cluster, operato
     assert job_context(job)["state"] == "interrupted"
 
 
+@pytest.mark.integration
 def test_job_of_another_cluster_is_not_found(cluster, operator, fake) -> None:
     other = Cluster.objects.create(slug="other", name="other", endpoints="http://m1:2379")
     job = start(cluster, operator, fake)

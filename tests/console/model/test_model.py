@@ -36,6 +36,8 @@ from tests.support.access.clusters import FAST_HASHES
 from tests.support.members.clusters import restore_in_place, running_cluster
 from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, wait_until
 
+pytestmark = pytest.mark.integration
+
 CHECKS = [
     *check_history.CHECKS * 4,  # first, because the other checks make the history longer
     *check_keys.CHECKS * 4,
@@ -47,7 +49,7 @@ CHECKS = [
 SYSTEM = pytest.mark.system("console")
 RUNS = [
     pytest.param(KEYDECK, 0),
-    pytest.param(ETCD, 6, marks=pytest.mark.integration),
+    (ETCD, 6),
     *(pytest.param(KEYDECK, seed, marks=SYSTEM) for seed in (*range(1, 6), *range(8, 14))),
     *(pytest.param(ETCD, seed, marks=SYSTEM) for seed in (7, *range(14, 18))),
 ]
@@ -107,7 +109,6 @@ def write_more(visitor: Visitor, member: ServerProcess) -> None:
         generate.write_history(direct, visitor.model, visitor.rng, visitor.keys)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("changes_id", [False, True])
 @pytest.mark.parametrize(("kind", "seed", "user"), [(KEYDECK, 20, "root"), (ETCD, 21, "root")])
 def test_pages_agree_with_the_model_after_a_restore(

@@ -18,7 +18,7 @@ from console.monitoring.authors import changes_of
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 from tests.console.support.pages import plain, select, texts
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 @pytest.fixture

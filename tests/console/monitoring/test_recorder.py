@@ -130,6 +130,7 @@ def test_sampling_task_deletes_expired_sessions(db) -> None:
     assert [session.session_key for session in Session.objects.all()] == ["valid"]
 
 
+@pytest.mark.integration
 def test_unreachable_cluster_does_not_delay_the_sampling_of_other_clusters(
     cluster: Cluster, offline_cluster: Cluster, store, monkeypatch
 ) -> None:
@@ -140,6 +141,7 @@ def test_unreachable_cluster_does_not_delay_the_sampling_of_other_clusters(
     assert stored == {"one": True, "none": False}
 
 
+@pytest.mark.integration
 def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> None:
     second = int(time()) // 10 * 10
     for i in range(60):
@@ -214,6 +216,7 @@ def test_alert_label_names_its_members_once(
     assert event.name == label
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("problem", ["", "old alert", "alert", "missed poll"])
 def test_charts_find_no_problems_only_in_a_period_without_any(
     as_viewer, cluster: Cluster, problem: str, monkeypatch
@@ -240,6 +243,7 @@ def test_chart_page_opens_with_an_invalid_time_span_and_no_samples(
     assert answer.status_code == 200 and 'data-state="collecting"' in answer.text
 
 
+@pytest.mark.integration
 def test_chart_page_needs_a_fixed_number_of_queries(
     as_viewer, cluster: Cluster, django_assert_max_num_queries
 ) -> None:

@@ -23,6 +23,8 @@ from tests.support.members.clusters import running_cluster
 from tests.support.members.observations import responding, silent
 from tests.support.members.servers import KEYDECK, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def fake(db, monkeypatch) -> FakeMembers:
@@ -138,7 +140,6 @@ def test_interrupted_snapshot_does_not_resolve_an_earlier_failure(fake) -> None:
     assert Alert.objects.firing().get().kind == "backup-failed"
 
 
-@pytest.mark.integration
 def test_members_are_found_although_the_only_endpoint_is_down(db, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(recorder.connections, "close_all", lambda: None)
 

@@ -33,6 +33,8 @@ from tests.console.support.fake_members import FakeMembers
 from tests.console.support.pages import states
 from tests.support.members.observations import health_of, responding, silent
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def fake(db, monkeypatch) -> FakeMembers:

@@ -89,6 +89,7 @@ def test_time_in_a_gap_between_samples_is_known_only_if_nothing_was_written(samp
         moment(sampled, 1500)
 
 
+@pytest.mark.integration
 def test_cached_samples_give_the_same_bounds_as_reading_all_samples_again(sampled: Cluster) -> None:
     """The cluster is sometimes down, restored to a lower revision, or replaced by another."""
     rng, revision, member = random.Random(1), 5, "a"
@@ -199,6 +200,7 @@ def test_revision_maps_to_the_times_of_the_samples_around_it(sampled: Cluster) -
 # --- served ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.also_on_etcd
 def test_every_revision_field_takes_a_time(as_admin, cluster, store: Store, prefix) -> None:
     revision = store.put(prefix, b"v")
@@ -224,6 +226,7 @@ def test_time_is_read_in_the_chosen_zone(as_viewer, cluster, store: Store, prefi
     assert "JST" in fact(shown, "reached")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("cookies", "zone"),
     [

@@ -21,7 +21,8 @@ from console.serving.database_checks import ROLLBACK_GUIDE
 from kvserver import __version__, guides
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 SERVE = ("serve", "--no-member", "--endpoints=http://127.0.0.1:1", "--console-port=0")
 
@@ -58,18 +59,16 @@ def test_command_offers_nothing_of_django() -> None:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    sampled(
-        [
-            ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2@127.0.0.1:1/keydeck"),
-            ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2/x@db/keydeck"),
-            ("KEYDECK_BASE_PATH", "https://example.com/keydeck"),
-            ("KEYDECK_TRUSTED_ORIGINS", "example.com"),
-            ("KEYDECK_SESSION_HOURS", "ten"),
-            ("KEYDECK_LOG_LEVEL", "loud"),
-            ("KEYDECK_ENCRYPTION_KEY", "hunter2"),
-            ("KEYDECK_DATA_DIR", "/proc/keydeck"),
-        ]
-    ),
+    [
+        ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2@127.0.0.1:1/keydeck"),
+        ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2/x@db/keydeck"),
+        ("KEYDECK_BASE_PATH", "https://example.com/keydeck"),
+        ("KEYDECK_TRUSTED_ORIGINS", "example.com"),
+        ("KEYDECK_SESSION_HOURS", "ten"),
+        ("KEYDECK_LOG_LEVEL", "loud"),
+        ("KEYDECK_ENCRYPTION_KEY", "hunter2"),
+        ("KEYDECK_DATA_DIR", "/proc/keydeck"),
+    ],
 )
 def test_unusable_setting_is_named(tmp_path: Path, name: str, value: str) -> None:
     status, output = keydeck(*SERVE, **{"KEYDECK_DATA_DIR": str(tmp_path), name: value})
@@ -90,7 +89,6 @@ def test_reset_password_in_the_wrong_directory_creates_nothing(tmp_path: Path) -
     assert not any(tmp_path.iterdir())
 
 
-@pytest.mark.integration
 def test_reset_password_changes_only_the_database_that_the_console_uses(tmp_path: Path) -> None:
     def start_console(**settings: str) -> None:
         code = "import django; django.setup(); import console.serving.console as c; c.prepare()"
@@ -124,7 +122,6 @@ def test_reset_password_changes_only_the_database_that_the_console_uses(tmp_path
     assert (resets(leftover), resets(current)) == (0, 1)
 
 
-@pytest.mark.integration
 def test_every_command_refuses_the_database_of_a_later_release(tmp_path: Path) -> None:
     def manage(*arguments: str) -> tuple[int, str]:
         instead = "console.main.main = console.main.manage"

@@ -16,6 +16,8 @@ from tests.console.support.serving import SECONDS_MAX, ServeProcess
 from tests.support.members.servers import wait_until
 from tests.support.programs.etcd_binaries import REPOSITORY
 
+pytestmark = pytest.mark.integration
+
 PASSWORD = "a long password"
 
 
@@ -26,7 +28,6 @@ def test_collectstatic_copies_the_files(settings, tmp_path: Path) -> None:
     assert (tmp_path / "console.css").exists()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "command", ["manage.py runserver --noreload {}", "-m daphne -p {} console.asgi:application"]
 )

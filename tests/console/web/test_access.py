@@ -21,7 +21,8 @@ from console.models import Account, AuditRow, Cluster
 from console.web.access import Rule, Who
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.routes import ROUTES, rule_of
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 # Written by hand on purpose: a rule that is loosened has to be loosened here too.
 RULES: dict[str, tuple[Who | Role, bool]] = {
@@ -263,7 +264,7 @@ def problem(rule: Rule, who: str, status: int, location: str) -> str:
     return "" if status == wanted else f"{status} instead of {wanted}"
 
 
-@pytest.mark.parametrize("first", sampled(range(ROUTE_STRIDE)))
+@pytest.mark.parametrize("first", range(ROUTE_STRIDE))
 @pytest.mark.parametrize("who", PEOPLE)
 def test_each_role_can_open_exactly_the_routes_that_the_access_rules_allow_it(
     who: str, first: int, cluster: Cluster, accounts

@@ -35,6 +35,8 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess
 
+pytestmark = pytest.mark.integration
+
 NEED_A_JOB = {"preview", "remove_backup"}
 """These pages show the result of a job, and have tests in pages/transfer and pages/backups."""
 ON_THE_PAGE = [

@@ -18,7 +18,8 @@ from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import select, streamed
 from tests.console.support.previews import apply, ask
 from tests.console.support.store import Store
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 MORE = {b"large": b"0123456789abcdef" * 65536, b"/" + b"long-segment-" * 300: b"long"}
 MARKUP = ("<script>alert", "<img src=x")
@@ -55,7 +56,7 @@ def check_page(browser: Browser, view: str, *args: object, **params: object) -> 
     assert_text(browser.get(address, follow=True), address)
 
 
-@pytest.mark.parametrize("key", sampled([*HOSTILE, *MORE], 2))
+@pytest.mark.parametrize("key", [*HOSTILE, *MORE])
 def test_keys_are_escaped_on_every_page(
     as_editor: Browser, store: Store, prefix, key: bytes
 ) -> None:
@@ -97,7 +98,7 @@ def test_lists_of_keys_are_escaped(as_editor: Browser, store: Store, prefix) -> 
     check_page(as_editor, "revoke_lease", f"{lease:x}")
 
 
-@pytest.mark.parametrize("key", sampled(HOSTILE, 2))
+@pytest.mark.parametrize("key", HOSTILE)
 def test_responses_to_forms_are_escaped(
     as_editor: Browser, store: Store, prefix, key: bytes
 ) -> None:

@@ -104,6 +104,7 @@ def address() -> Iterator[str]:
             process.kill()
 
 
+@pytest.mark.integration
 def test_download_waits_for_its_reader(address: str) -> None:
     with requests.get(f"{address}/large", stream=True, timeout=SECONDS_MAX) as download:
         assert int(requests.get(f"{address}/sent", timeout=SECONDS_MAX).text) < 100

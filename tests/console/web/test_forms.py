@@ -72,6 +72,7 @@ def test_confirmation_repeats_a_time_as_the_previewed_revision(rf, monkeypatch) 
     assert fields == {"csrfmiddlewaretoken": "token", "key": '"k', "at": "42"}
 
 
+@pytest.mark.integration
 def test_posted_values_are_only_read_by_forms() -> None:
     """`request.POST` may only appear as the data of a form that is being bound."""
     base = Path(shared.__file__)

@@ -9,6 +9,8 @@ from django.urls import get_resolver
 
 from tests.support.programs.etcd_binaries import REPOSITORY
 
+pytestmark = pytest.mark.integration
+
 IN_MARKUP = r"""(?:href|src|action|hx-(?:get|post)|ws-connect)=["']/|url\(["']?/"""
 IN_CALLS = r"""\b(?:fetch|redirect|WebSocket|URL)\(f?["'`]/|path=/;"""
 ALLOWED = {"urls.py", "probes.py", "settings.py"}

@@ -9,6 +9,8 @@ from console.models import Account, AuditRow
 from console.web import access
 from tests.console.support.accounts import browser_of, make_account
 
+pytestmark = pytest.mark.integration
+
 CONNECTION = {
     "name": "x",
     "endpoints": "http://127.0.0.1:1",

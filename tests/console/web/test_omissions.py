@@ -17,6 +17,8 @@ from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support import grpc_stubs
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 
 def omitted(page) -> list[int]:
     return numbers(text_of(page, "[data-incomplete]"))

@@ -14,6 +14,8 @@ from console.models import AuditRow, Cluster, ContinuousBackup, SnapshotSchedule
 from tests.console.support.accounts import make_account
 from tests.console.support.pages import Page, errors, select, text_of
 
+pytestmark = pytest.mark.integration
+
 
 class Case(NamedTuple):
     """The form on `page` that is posted to `action`. One person selects `checkbox`, and another

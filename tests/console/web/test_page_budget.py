@@ -27,6 +27,8 @@ from tests.console.support.pages import revisions, select, states, texts
 from tests.console.support.previews import apply, ask, press
 from tests.console.support.sockets import WatchClient, viewer
 
+pytestmark = pytest.mark.integration
+
 KEYS = 12
 LARGE = 6000
 """A document with this many fields is too large to be compared in a list."""

@@ -14,7 +14,7 @@ from tests.console.support.clock import YEARS
 from tests.console.support.pages import select, states
 
 SECRET = "hunter2"
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 def url(page: str, **query: object) -> str:

@@ -15,6 +15,8 @@ from console import encryption as secrets
 from console.models import Cluster
 from tests.support.access.certificates import Authority
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(settings.FILES_DIR)
 TEMPLATES = sorted((ROOT / "templates").rglob("*.html"))
 

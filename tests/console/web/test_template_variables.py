@@ -8,11 +8,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from django.apps import apps
 from django.contrib.messages import Message
 from django.core.paginator import Page
 from django.forms import BoundField, Form
 from django.http import HttpRequest, QueryDict
+
+pytestmark = pytest.mark.integration
 
 REPOSITORY = Path(__file__).parents[3]
 PACKAGES = ("console", "kvserver/admin", "kvserver/backup", "kvserver/client", "kvserver/proto")

@@ -17,6 +17,8 @@ from tests.console.support.pages import revisions, select, text_of, texts
 from tests.console.support.previews import ask
 from tests.support.members.servers import wait_until
 
+pytestmark = pytest.mark.integration
+
 VALUES = ("first", "good", "bad")
 NOW = datetime(2026, 3, 2, 17, 3, 20, 500_000, UTC)
 

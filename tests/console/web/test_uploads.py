@@ -12,6 +12,8 @@ from django.urls import reverse
 from console.jobs import partial_uploads, runner
 from tests.console.support.pages import errors
 
+pytestmark = pytest.mark.integration
+
 FILE = b'{"/uploaded/in/pieces": "text"}'
 UPLOAD = {"token": "a" * 32, "name": "keys.json", "size": len(FILE)}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from django.core import serializers
 from django.urls import reverse
 
@@ -14,6 +15,8 @@ from console.pages.transfer import views_preview
 from console.web.key_urls import key_url
 from tests.console.support.previews import apply, upload
 from tests.console.support.store import Store
+
+pytestmark = pytest.mark.integration
 
 SECRET = "hunter2 & 'co'"
 

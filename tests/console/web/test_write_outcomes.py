@@ -13,6 +13,8 @@ from kvserver.client.transport import Transport
 from kvserver.errors import Code
 from tests.console.support.pages import select
 
+pytestmark = pytest.mark.integration
+
 
 def outcome(response) -> str:
     [failure] = select(response, "#failure")

@@ -173,6 +173,7 @@ async def test_flush_thread_can_be_closed_without_being_started() -> None:
     await FlushThread(asyncio.get_running_loop(), SystemClock(), lambda error: None).close()
 
 
+@pytest.mark.integration
 async def test_flush_and_defragmentation_finish_while_the_event_loop_is_busy(
     harness: Harness, tmp_path: Path
 ) -> None:

@@ -14,6 +14,8 @@ from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import Entry, EntryType
 from tests.support.members.in_process import running
 
+pytestmark = pytest.mark.integration
+
 HELD_BYTES = LOG_HELD_BYTES_MAX // 10
 
 

@@ -15,6 +15,8 @@ from kvserver.storage.backend.api import RecordRange
 from kvserver.storage.backend.read_ahead import ReadAheadJob
 from tests.support.members.in_process import Member, running
 
+pytestmark = pytest.mark.integration
+
 KEYS = 1500
 ALL = {"key": b"\0", "range_end": b"\0"}
 REQUESTS: list[dict[str, Any]] = [
@@ -82,7 +84,6 @@ async def answers(member: Member) -> list[object]:
     return found
 
 
-@pytest.mark.integration
 async def test_prefetching_records_does_not_change_responses(tmp_path: Path, disk: Disk) -> None:
     async with running(tmp_path) as member:
         for number in range(KEYS):

@@ -20,7 +20,6 @@ from kvserver.storage.wal.end_file import EndFile, read_end
 from tests.member.fakes import Clock
 from tests.storage.wal.logs_for_tests import content, create, disk, entries, open_at, segments
 from tests.support.storage.sim_fs import Crash
-from tests.support.tiers import sampled
 
 APPENDS = 40
 
@@ -177,7 +176,8 @@ def test_joined_writes_leave_the_same_files_as_separate_writes(seed: int) -> Non
     assert read_end(slow.fs, "/member") == read_end(fast.fs, "/member")
 
 
-@pytest.mark.parametrize("seed", sampled(range(8), 2))
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", range(8))
 def test_power_failure_at_any_point_leaves_a_prefix_with_all_acknowledged_records(
     seed: int,
 ) -> None:

@@ -20,6 +20,8 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.storage.backend.backends import MAP_SIZE_BYTES
 from tests.storage.backend.crash_child import ENTRIES_PER_FLUSH, KEPT_RECORDS
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[3]
 
 

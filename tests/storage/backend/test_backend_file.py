@@ -83,6 +83,7 @@ def opened_rows(path: Path) -> list[Pair] | None:
     return rows
 
 
+@pytest.mark.integration
 def test_truncated_database_is_rejected_if_it_lost_data(open_lmdb: Open, tmp_path: Path) -> None:
     """A file truncated at any page is never served in part and never crashes the process. It may
     still be valid, because LMDB doesn't write pages that a transaction has freed again."""
@@ -111,6 +112,7 @@ def test_truncated_database_is_rejected_if_it_lost_data(open_lmdb: Open, tmp_pat
     assert all(is_valid[first_valid:])
 
 
+@pytest.mark.integration
 def test_full_memory_map_is_fatal_and_suggests_a_higher_quota(open_lmdb: Open) -> None:
     backend = open_lmdb(map_size_bytes=1024 * 1024)
     fill(backend, 1, 20_000)
@@ -123,6 +125,7 @@ def test_full_memory_map_is_fatal_and_suggests_a_higher_quota(open_lmdb: Open) -
     assert again.durable_index == 0 and again.scan(b"", b"\xff", 1) == []
 
 
+@pytest.mark.integration
 def test_full_disk_is_fatal_but_the_last_flushed_data_is_kept(
     open_lmdb: Open, tmp_path: Path
 ) -> None:
@@ -157,6 +160,7 @@ def test_database_whose_applied_index_is_ahead_of_the_raft_log_is_fatal(
     environment.close()
 
 
+@pytest.mark.integration
 def test_compaction_reduces_the_used_size_and_defragmentation_reduces_the_file_size(
     open_lmdb: Open, tmp_path: Path
 ) -> None:
@@ -185,6 +189,7 @@ def test_compaction_reduces_the_used_size_and_defragmentation_reduces_the_file_s
     assert (again.size_bytes, again.size_in_use_bytes) == sizes
 
 
+@pytest.mark.integration
 def test_freed_pages_are_used_again(open_lmdb: Open) -> None:
     """A store that is compacted continuously stops growing, because no old read transaction stays
     open (spec/storage.md §4.2)."""
@@ -248,6 +253,7 @@ def deleted_files(directory: Path) -> list[str]:
     return [t for t in targets if t.startswith(str(directory)) and t.endswith("(deleted)")]
 
 
+@pytest.mark.integration
 def test_defragmentation_without_space_keeps_the_old_file(open_lmdb: Open, tmp_path: Path) -> None:
     backend = open_lmdb()
     fill(backend, 1, 10_000)

@@ -10,6 +10,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -25,6 +26,8 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
 from tests.storage.backend.backends import MAP_SIZE_BYTES, revision_key
 from tests.support.storage.memory_backend import MemoryBackend
+
+pytestmark = pytest.mark.integration
 
 small_tables = st.sampled_from(["lease", "alarm", "authUsers", "meta"])
 small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0\0\1"])

@@ -110,6 +110,7 @@ def test_any_damage_is_found_at_the_start_or_is_harmless(tmp_path: Path) -> None
     assert found > 100
 
 
+@pytest.mark.integration
 def test_intact_database_is_never_reported_as_damaged(tmp_path: Path) -> None:
     chance, path = random.Random(2), str(tmp_path / "db")
     with closing(LmdbBackend(path, 16 * MAP_SIZE_BYTES)) as backend:
@@ -234,6 +235,7 @@ def test_damaged_name_of_the_totals_is_not_taken_for_an_older_format(
         LmdbBackend(str(tmp_path / "db"), MAP_SIZE_BYTES)
 
 
+@pytest.mark.integration
 def test_scrub_follows_flushes_and_defragmentations_between_its_steps(tmp_path: Path) -> None:
     limits = BackendLimits(scrub_step_rows=3)
     chance, passes = random.Random(3), 0

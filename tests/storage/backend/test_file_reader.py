@@ -21,6 +21,8 @@ from kvserver.tools.kvutl.main import run
 from kvserver.tools.kvutl.maintenance import KeyTableScanner
 from tests.storage.backend.backends import LmdbSubject, fill, flush
 
+pytestmark = pytest.mark.integration
+
 READ = """
 import sys
 from kvserver.storage.backend.file_reader import open_file

@@ -15,6 +15,8 @@ from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.mvcc.revision import revision_key
 
+pytestmark = pytest.mark.integration
+
 
 def write_records(path: Path, count: int, record_bytes: int) -> None:
     with closing(LmdbBackend(str(path), 2**30)) as backend:

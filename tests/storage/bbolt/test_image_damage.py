@@ -152,6 +152,7 @@ def test_nested_bucket_is_read() -> None:
 SMALL = store_image({"key": RECORDS[:40], "lease": [(b"l%d" % n, b"") for n in range(9)]})
 
 
+@pytest.mark.integration
 @settings(max_examples=400, deadline=None)
 @given(
     st.lists(
@@ -178,6 +179,7 @@ def test_randomly_damaged_bbolt_file_raises_no_error_other_than_image_error(
     assert status.total_bytes <= len(content)
 
 
+@pytest.mark.integration
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_randomly_damaged_page_headers_raise_no_error_other_than_image_error(
@@ -198,6 +200,7 @@ def test_randomly_damaged_page_headers_raise_no_error_other_than_image_error(
         return
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=300), st.integers(0, 3))
 def test_reader_rejects_a_file_of_random_bytes(noise: bytes, pages: int) -> None:
     with pytest.raises(ImageError), opened(noise + bytes(pages * 4096)):

@@ -40,6 +40,7 @@ def buckets(draw: st.DrawFn) -> Buckets:
     return found
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(buckets(), st.sampled_from(PAGE_SIZES))
 def test_written_bbolt_file_is_well_formed_and_reads_back_unchanged(
@@ -111,6 +112,7 @@ def test_written_bbolt_file_does_not_depend_on_the_batch_size() -> None:
     assert metas + b"".join(taken)[len(metas) :] == write_image([(b"key", pairs)])
 
 
+@pytest.mark.integration
 def test_tree_with_four_levels_is_written_with_little_memory(tmp_path: Path) -> None:
     """Pages of 1 kB give four levels without a million records (spec/bbolt.md case 11)."""
     path = tmp_path / "image"

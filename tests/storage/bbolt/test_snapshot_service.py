@@ -23,6 +23,8 @@ from tests.support import grpc_stubs
 from tests.support.members.fake_member import FakeMember, serving, until
 from tests.support.storage.memory_backend import MemoryBackend
 
+pytestmark = pytest.mark.integration
+
 Stub = grpc_stubs.MaintenanceStub
 
 

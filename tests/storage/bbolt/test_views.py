@@ -106,6 +106,7 @@ def test_storage_version_in_a_snapshot_file_is_derived_from_the_cluster_version(
     assert (builder.version, meta.get(b"storageVersion", b"")) == (storage, storage.encode())
 
 
+@pytest.mark.integration
 def test_snapshot_file_is_built_in_small_steps_with_little_memory(backend: LmdbBackend) -> None:
     """Steps are bounded in rows and in bytes, also for the lease table and for large values."""
     for main in range(2, 40):
@@ -173,6 +174,7 @@ KEYS = st.binary(min_size=1, max_size=2)
 CHANGES = st.dictionaries(KEYS, st.none() | st.binary(max_size=2), max_size=30)
 
 
+@pytest.mark.integration
 @settings(max_examples=200)
 @given(
     st.dictionaries(KEYS, st.binary(max_size=2), max_size=40), CHANGES, CHANGES, st.integers(1, 9)
@@ -194,6 +196,7 @@ def test_row_batches_merge_buffered_and_flushed_rows_in_order(
     assert rows == sorted((key, value) for key, value in merged.items() if value is not None)
 
 
+@pytest.mark.integration
 @given(st.lists(st.integers(0, 50)), st.integers(1, 5), st.integers(1, 60))
 def test_row_batch_ends_with_the_record_that_reaches_the_byte_limit(
     sizes: list[int], count: int, bytes_max: int

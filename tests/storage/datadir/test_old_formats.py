@@ -107,6 +107,7 @@ def test_current_database_with_a_wrong_format_number_is_not_converted_again(
     assert (format_of(layout), rows(layout.database)) == (3, before)
 
 
+@pytest.mark.integration
 def test_kvutl_says_how_to_convert(layout: DataDir, capsys: pytest.CaptureFixture[str]) -> None:
     assert kvutl(["check", layout.root]) == 1
     assert "run `kvutl defrag --data-dir`" in capsys.readouterr().err

@@ -81,6 +81,7 @@ def test_create_makes_a_private_file_and_rejects_an_existing_one(path: str) -> N
     assert FS.mode(path) == 0o640
 
 
+@pytest.mark.integration
 def test_file_lock_excludes_other_handles_and_processes(path: str) -> None:
     first = FS.create(path)
     assert FS.lock(first)

@@ -207,6 +207,7 @@ def test_writes_during_a_compaction_are_kept(kv_store: MemoryStore) -> None:
     assert mains(kv_store) == ["8", "9t"]
 
 
+@pytest.mark.integration
 def test_compaction_removes_records_in_batches() -> None:
     kv_store = MemoryStore()
     for _ in range(3):
@@ -277,6 +278,7 @@ def test_long_history_is_removed_in_batches() -> None:
     assert kv_store.store.compactions.hashes == at_once.store.compactions.hashes
 
 
+@pytest.mark.integration
 def test_restart_in_the_middle_of_a_compaction_changes_neither_keys_nor_hash() -> None:
     kv_store = frequently_written()
     kv_store.store.compact(103)

@@ -15,6 +15,8 @@ from kvserver.storage.mvcc.key_tree import KeyTree
 from kvserver.storage.mvcc.revision import revision_key, tombstone_key
 from tests.storage.mvcc.fakes import MemoryStore, flush
 
+pytestmark = pytest.mark.integration
+
 KEYS = 12_000
 
 

@@ -10,6 +10,8 @@ from kvserver.storage.mvcc.key_history import KeyHistory, created_by
 from kvserver.storage.mvcc.key_tree import KeyTree
 from kvserver.storage.mvcc.revision import RevisionKey, revision_key
 
+pytestmark = pytest.mark.integration
+
 KEYS = sorted([b"", *(b"%d" % number for number in range(150))])
 Model = dict[bytes, tuple[RevisionKey, KeyHistory | None]]
 

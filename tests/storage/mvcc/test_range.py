@@ -185,6 +185,7 @@ def test_keys_only_range_can_be_sorted_by_the_values_that_it_omits() -> None:
     assert [kv.value for kv in response.kvs] == [b""] * 4
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("limit", [0, 1, 2000, 2001, 4499, 4500, 5000])
 def test_keys_only_range_reads_only_the_records_that_were_replaced(
     monkeypatch: pytest.MonkeyPatch, limit: int
@@ -286,6 +287,7 @@ def many() -> MemoryStore:
     return kv_store
 
 
+@pytest.mark.integration
 def test_long_range_is_read_in_several_steps_that_all_use_the_same_revision(
     many: MemoryStore,
 ) -> None:
@@ -300,6 +302,7 @@ def test_long_range_is_read_in_several_steps_that_all_use_the_same_revision(
     assert response.count == 5000
 
 
+@pytest.mark.integration
 def test_compaction_waits_for_running_reads_below_the_compact_revision(many: MemoryStore) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
@@ -313,6 +316,7 @@ def test_compaction_waits_for_running_reads_below_the_compact_revision(many: Mem
     assert many.store.index.dead.keys(b"", None) == [b"k%04d" % number for number in range(5000)]
 
 
+@pytest.mark.integration
 def test_abandoned_read_does_not_delay_the_removal_of_compacted_records(many: MemoryStore) -> None:
     cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
@@ -403,6 +407,7 @@ def test_each_of_300_keys_put_in_one_revision_returns_its_own_value() -> None:
     assert [kv.value for kv in kv_store.all().kvs] == sorted(values)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("count", "value_bytes"), [(10_000, 800), (1000, 10_000)])
 def test_large_response_is_never_copied_into_a_single_buffer(count: int, value_bytes: int) -> None:
     kv_store = MemoryStore()

@@ -40,6 +40,8 @@ from tests.storage.mvcc.fakes import (
 from tests.support.models.store import Model
 from tests.support.storage.memory_backend import MemoryBackend
 
+pytestmark = pytest.mark.integration
+
 LEASES = (5, 7)
 KEYS = st.sampled_from([b"\0", b"a", b"a\0", b"ab", b"b", b"ba", b"c", b"\xff"])
 ENDS = st.one_of(st.just(b""), st.just(b"\0"), KEYS)

@@ -104,6 +104,7 @@ def test_nested_compare_sees_the_state_before_the_transaction(kv_store: MemorySt
     assert keys(kv_store.all()) == [b"n1", b"n2"]
 
 
+@pytest.mark.integration
 def test_transaction_nested_beyond_the_recursion_limit_is_applied(kv_store: MemoryStore) -> None:
     request, _ = decode_trusted(rpc_pb2.TxnRequest, nested_put(3000))
     revision, body = run_txn(kv_store.store, request)
@@ -277,6 +278,7 @@ def test_transaction_responses_are_in_the_order_of_the_operations(kv_store: Memo
 PLAIN_CHANGES = (Put(value=b"v"), Put(value=b"v", lease=5), Put(value=b"v", lease=6), Delete())
 
 
+@pytest.mark.integration
 @given(
     st.lists(
         st.tuples(

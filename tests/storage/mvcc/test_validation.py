@@ -200,6 +200,7 @@ def test_total_operations_of_a_nested_transaction_are_limited() -> None:
     check_txn(deep, 2 * MAX)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(KEYS, KEYS, st.booleans()), max_size=12), KEYS)
 def test_put_counts_as_a_duplicate_key_exactly_when_its_transaction_deletes_a_range_with_it(
     deleted: list[tuple[bytes, bytes, bool]], key: bytes

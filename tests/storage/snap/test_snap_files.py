@@ -81,12 +81,14 @@ def test_damaged_snapshot_file_is_renamed_and_an_older_snapshot_is_loaded(damage
     assert fs.read_file(path + ".broken") == damage
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=200))
 def test_snapshot_file_with_invalid_content_is_rejected_with_a_reason(content: bytes) -> None:
     with pytest.raises(ValueError, match="snap:"):
         decode_file(content)
 
 
+@pytest.mark.integration
 @given(st.integers(0, 60), st.integers(1, 255))
 def test_flipped_byte_in_a_snapshot_file_is_detected(position: int, flip: int) -> None:
     content = bytearray(encode_file(snapshot(7)))

@@ -30,6 +30,7 @@ def read(fs: SimFs) -> list[Entry]:
     return Wal.open(fs, "/wal", segment_bytes=SEGMENT_BYTES).read_all(read_end(fs, "/")).entries
 
 
+@pytest.mark.integration
 def test_power_failure_at_any_step_keeps_the_term_and_is_not_taken_for_damage() -> None:
     for step in itertools.count(1):
         fs = SimFs()

@@ -55,6 +55,7 @@ def test_sleep_failpoint_sleeps_for_the_given_duration(term: str, seconds: float
     assert slept == [seconds]
 
 
+@pytest.mark.integration
 def test_panic_failpoint_kills_the_process() -> None:
     script = (
         "from kvserver.platform import failpoints; failpoints.arm('raftAfterSave', 'panic');"

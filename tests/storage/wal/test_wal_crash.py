@@ -28,7 +28,6 @@ from tests.storage.wal.logs_for_tests import (
     open_at,
 )
 from tests.support.storage.sim_fs import Crash, SimFs
-from tests.support.tiers import sampled
 
 SNAP = "/member/snap"
 SEEDS = ("none", "all", *range(1, 11))
@@ -98,7 +97,8 @@ def recovered(fs: SimFs, done: Acknowledged) -> Wal | None:
     return start.wal
 
 
-@pytest.mark.parametrize("seed", sampled(SEEDS, 3))
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", SEEDS)
 def test_crash_at_any_point_loses_no_acknowledged_entry(seed: int | str) -> None:
     for crash_at in range(1, CALLS + 1):
         fs, done = disk(crash_at=crash_at), Acknowledged()
@@ -143,6 +143,7 @@ def test_wal_recovers_from_a_crash_during_recovery(seed: int) -> None:
             break
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_io_error_at_any_point_loses_no_acknowledged_entry(number: int) -> None:
     """A failed call stops the log, unless it only preallocated the next segment."""

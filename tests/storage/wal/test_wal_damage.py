@@ -189,6 +189,7 @@ def test_discarded_records_do_not_reappear_after_a_wal_repair(seed: int) -> None
     assert after[2:] in ([], entries(3, 3, size=1400, term=2))
 
 
+@pytest.mark.integration
 def test_corrupt_record_that_ends_in_zeros_is_not_treated_as_torn() -> None:
     """Zeros at the end of a record are not a lost sector if other data follows in that sector."""
     fs = disk()
@@ -214,6 +215,7 @@ def test_corrupt_record_that_ends_in_zeros_is_not_treated_as_torn() -> None:
         open_at(fs).read_all()
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=300), st.integers(0, 2500))
 @settings(max_examples=150, deadline=None)
 def test_reading_arbitrary_bytes_raises_no_error_other_than_a_wal_error(
@@ -230,6 +232,7 @@ def test_reading_arbitrary_bytes_raises_no_error_other_than_a_wal_error(
     assert contents.entries == expected[: len(contents.entries)]
 
 
+@pytest.mark.integration
 @given(st.binary(max_size=2000))
 @settings(max_examples=150, deadline=None)
 def test_wal_segment_of_random_bytes_is_rejected(noise: bytes) -> None:

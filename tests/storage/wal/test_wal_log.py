@@ -365,6 +365,7 @@ def test_closing_the_wal_syncs_unsynced_bytes() -> None:
     assert open_at(fs.crash("none")).read_all().hard_state == HardState(1, 11, 2)
 
 
+@pytest.mark.integration
 def test_hard_states_are_synced_once_the_unsynced_bytes_reach_a_limit() -> None:
     fs = SimFs()
     fs.make_dir("/member")

@@ -10,6 +10,8 @@ from kvserver.admin.health.hashes import MemberHash
 from kvserver.proto import rpc_pb2
 from tests.support.members.servers import ServerProcess
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def alarms(server: ServerProcess) -> Iterator[None]:

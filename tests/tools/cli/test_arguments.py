@@ -47,6 +47,7 @@ def test_escape_that_go_rejects_is_an_error(text: str) -> None:
         unquoted(text)
 
 
+@pytest.mark.integration
 @given(st.binary())
 def test_unquoting_quoted_bytes_returns_the_original(data: bytes) -> None:
     assert unquoted(quoted(data)) == data
@@ -109,6 +110,7 @@ def test_unknown_command_error_suggests_a_similar_command() -> None:
     assert "Did you mean this?\n\tcompaction" in call("compacton").err
 
 
+@pytest.mark.integration
 def test_every_command_has_help() -> None:
     for name, command in kvctl.commands.items():
         assert command.name == name

@@ -22,6 +22,8 @@ from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.servers import ETCD, KEYDECK, kinds, program
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 SHOP = """\
 roles:
   shop:
@@ -203,7 +205,6 @@ def test_lost_read_access_warns_of_open_watches_only_on_etcd(cluster, old, new, 
     assert (auth_files.WATCHES_WARNING in out) == (ends_reading and not cluster.member.is_keydeck)
 
 
-@pytest.mark.integration
 def test_etcd_member_that_is_not_an_endpoint_causes_the_warning_of_open_watches(tmp_path):
     with cluster_of(tmp_path, program(KEYDECK), program(ETCD), flags=[FAST_HASHES]) as mixed:
         cluster = Cluster(mixed.members[0].process, tmp_path / "access.yaml")
@@ -361,7 +362,6 @@ def test_star_at_the_end_of_a_new_prefix_causes_a_warning(cluster):
     assert "wildcard" not in cluster.apply(starred.replace("prefix", "key"))
 
 
-@pytest.mark.integration
 def test_jwts_cause_a_warning(tmp_path):
     key = tmp_path / "key"
     key.write_text("k" * 32)
@@ -483,7 +483,6 @@ def test_deletion_with_an_unknown_outcome_explains_the_count(cluster, monkeypatc
     assert ("subtract 1 from --expect-deletions" in stopped.err) == was_sent
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 @pytest.mark.parametrize("tokens", ["simple", "jwt"])
 def test_writers_and_a_watcher_get_no_errors_during_200_changes(kind, tokens, tmp_path):

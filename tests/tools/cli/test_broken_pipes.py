@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 PREPARE = "from kvserver.tools.cli.arguments import prepare_process; prepare_process()\n"
 
 

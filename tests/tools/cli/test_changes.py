@@ -21,6 +21,8 @@ from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 from tests.tools.cli.calling import Result, call
 
+pytestmark = pytest.mark.integration
+
 Run = Callable[..., Result]
 Done = Callable[..., str]
 
@@ -126,7 +128,6 @@ def test_log_says_what_it_leaves_out(kvctl: Run, done: Done) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2])
-@pytest.mark.integration
 def test_records_of_another_cluster_at_an_advertised_url_are_ignored(
     server: ServerProcess, done: Done, tmp_path: Path, size: int
 ) -> None:
@@ -141,7 +142,6 @@ def test_records_of_another_cluster_at_an_advertised_url_are_ignored(
         assert [change["request"] for change in blame(leader.process)] == ["Put"]
 
 
-@pytest.mark.integration
 def test_member_does_not_record_times_for_writes_received_while_catching_up(tmp_path: Path) -> None:
     """Only the lagging member has an author log, as if the others were etcd or unreachable."""
     command = KEYDECK_COMMAND
@@ -176,7 +176,6 @@ def test_lock_that_is_interrupted_before_its_program_starts_fails(kvctl: Run, mo
     assert result.code == 1 and result.err.endswith("Error: context canceled\n")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("words", ["lock --ttl=600 taken", "elect taken me"])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_holder_that_gets_a_signal_fails_only_if_its_key_was_deleted(

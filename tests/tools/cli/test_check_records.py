@@ -4,6 +4,8 @@ import tracemalloc
 from collections.abc import Iterable
 from types import SimpleNamespace
 
+import pytest
+
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.storage.backend.tables import KEY
 from kvserver.tools.kvutl.check import check_records
@@ -41,6 +43,7 @@ def test_missing_lease_in_a_backup_is_a_warning(capsys) -> None:
     assert 'Warning: The key "a" has the lease 7' in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_keys_are_not_kept_in_memory() -> None:
     tracemalloc.start()
     try:

@@ -15,6 +15,8 @@ from tests.support import grpc_stubs
 from tests.support.members.servers import ServerProcess
 from tests.tools.cli.calling import Result
 
+pytestmark = pytest.mark.integration
+
 Run = Callable[..., Result]
 Done = Callable[..., str]
 

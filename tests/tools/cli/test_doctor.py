@@ -31,6 +31,8 @@ from tests.support.access.certificates import Authority
 from tests.support.members.in_process import running
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 
 def test_quota_is_read_from_the_metrics_if_the_status_lacks_it(server, monkeypatch) -> None:
     status_of, sizes = observer.status_of, {"db_quota_bytes": 0, "db_size_bytes": 2**40}

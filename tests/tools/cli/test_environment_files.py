@@ -54,6 +54,7 @@ def test_error_names_the_file_and_the_line(tmp_path: Path, line: bytes, problem:
     assert str(error.value) == f"{path}, line 3: the value of B {problem}"
 
 
+@pytest.mark.integration
 @given(st.text("a '\"\\$#=\n\r\té", min_size=1))
 def test_written_value_is_read_back(value: str) -> None:
     assert parse_variables(with_variables("B=1", {"A": value})) == {"A": value, "B": "1"}

@@ -97,6 +97,7 @@ def test_error_of_a_member_keeps_the_line_of_etcdctl(
     assert endpoint == f"Endpoint: {server.client_url}" and hint.startswith("Hint: ")
 
 
+@pytest.mark.integration
 def test_member_is_found_by_its_name(kvctl: Callable[..., Result], server: ServerProcess) -> None:
     updated = kvctl("member", "update", server.name, f"--peer-urls={server.peer_url}")
     assert "updated in cluster" in updated.out
@@ -105,6 +106,7 @@ def test_member_is_found_by_its_name(kvctl: Callable[..., Result], server: Serve
     assert "No member has this name" in kvctl("move-leader", "nobody").err
 
 
+@pytest.mark.integration
 def test_command_that_waits_for_the_cluster_says_why() -> None:
     command = [sys.executable, "-m", "kvserver.tools.kvctl", f"--endpoints={CLOSED}", "watch", "a"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:

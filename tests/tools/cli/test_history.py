@@ -17,6 +17,8 @@ from tests.console.support import shapes
 from tests.support.members.servers import keydeck_server, running, wait_until
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 KEYS = 400_000 // PAGE_BYTES
 
 

@@ -15,6 +15,8 @@ from kvserver.client import Client
 from kvserver.proto import kv_pb2
 from kvserver.tools.kvctl import files
 
+pytestmark = pytest.mark.integration
+
 BEFORE = {"/app/a": "1", "/app/old": "2", "/app-eu/a": "3", "/app": "4"}
 ENTRY = b'{"key": "/app/a", "value": "new"}\n'
 

@@ -12,6 +12,8 @@ from kvserver.client import Client
 from kvserver.limits import REQUEST_BYTES_MAX
 from tests.tools.cli.calling import Result
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(server) -> Iterator[Client]:

@@ -17,6 +17,8 @@ from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.servers import KEYDECK, kinds, program
 from tests.tools.cli.calling import Result, call
 
+pytestmark = pytest.mark.integration
+
 NEW = {f"/app/new/{number:03}": "v" for number in range(OPS_MAX)}
 OLD = [f"/app/old/{number:03}" for number in range(OPS_MAX + 10)]
 """The import writes NEW in its first transaction, and deletes OLD in the second and third."""
@@ -143,7 +145,6 @@ def test_stopped_undelete_names_the_command_that_finishes(client, kvctl, at_writ
     assert contents(client) == dict.fromkeys(OLD, "v") | {OLD[-1]: "theirs"}
 
 
-@pytest.mark.integration
 def test_import_continues_when_the_leader_dies(tmp_path: Path, at_writes) -> None:
     keys = {f"/k{number}": "v" for number in range(3 * OPS_MAX)}
     with cluster_of(tmp_path, *[program(KEYDECK)] * 3) as cluster:

@@ -112,6 +112,7 @@ def get(request: pytest.FixtureRequest, sources: dict[str, Get]) -> Callable[...
     return run
 
 
+@pytest.mark.integration
 def test_kubernetes_get_prints_a_single_object(get: Callable[..., str]) -> None:
     found = json.loads(get("pods", "web", "-o", "json"))
     assert found["spec"]["containers"][0]["image"] == "nginx:2"
@@ -222,6 +223,7 @@ def test_kubernetes_decode_refuses_several_objects(objects: tuple[Json, Json]) -
     assert "several objects" in call("kubernetes", "decode", stdin=printed).err
 
 
+@pytest.mark.integration
 def test_kubernetes_get_prints_readable_objects_and_names_the_others(sources) -> None:
     for source in sources.values():
         pods = source("get", "pods", "-A", "-o", "name", "--etcd-prefix=/mixed")

@@ -33,6 +33,8 @@ from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, PROGRAMS, ServerProcess
 from tests.tools.cli.calling import Result, call
 
+pytestmark = pytest.mark.integration
+
 Run = Callable[..., Result]
 Done = Callable[..., str]
 
@@ -610,7 +612,6 @@ def test_watch_of_an_idle_cluster_prints_progress_and_no_old_event(tmp_path: Pat
 
 
 @pytest.mark.parametrize("words", ["import", "export --output"])
-@pytest.mark.integration
 def test_completion_offers_files(words: str) -> None:
     shell = {"COMP_WORDS": f"kvctl {words} x", "COMP_CWORD": str(len(words.split()) + 1)}
     environment = os.environ | shell | {"_KVCTL_COMPLETE": "bash_complete"}

@@ -139,6 +139,7 @@ def test_restore_accepts_equivalent_paths_for_the_wal_directory(workdir: Path, w
         assert path.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("value_bytes", "warns"), [(2100, True), (100, False)])
 def test_restore_warns_if_the_database_is_larger_than_the_snapshot(
     workdir: Path, capsys: pytest.CaptureFixture[str], value_bytes: int, warns: bool
@@ -202,6 +203,7 @@ def test_table_columns_fit_their_widest_cell() -> None:
 # -- restore
 
 
+@pytest.mark.integration
 def test_restore_creates_a_new_cluster_with_the_data(workdir: Path) -> None:
     """Keys, leases, auth and alarms are copied unchanged. Membership, index, term and configuration
     are new: the WAL has one conf change and a snapshot at index 1 (spec/bbolt.md R2, R4;
@@ -422,6 +424,7 @@ def restored_cluster_id(root: str) -> int:
         return decode_metadata(wal.read_all().metadata).cluster_id
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("flags", [[], ["--initial-cluster-token=same"]])
 def test_restore_of_one_member_repeats_neither_revision_nor_cluster_id(
     workdir, capsys, flags
@@ -446,6 +449,7 @@ def test_restore_with_keep_revisions_says_that_clients_must_restart(workdir, cap
     assert "Kept the revisions" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_three_restored_members_get_a_fixed_bump_that_their_leader_raises(workdir, capsys) -> None:
     file = saved(workdir, {"key": RECORDS})
     members = "--initial-cluster=" + ",".join(f"{name}=http://{name}:2380" for name in "abc")
@@ -458,6 +462,7 @@ def test_three_restored_members_get_a_fixed_bump_that_their_leader_raises(workdi
         assert "The first leader raises the revision further" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_restored_members_share_a_cluster_id_only_if_they_have_the_same_data(workdir: Path) -> None:
     urls = {name: f"http://{name}:2380" for name in "abcdefg"}
 
@@ -530,6 +535,7 @@ def test_directory_one_level_off_is_neither_new_nor_damaged(
     assert "'data/member' is one" in refused(capsys, "check", path)
 
 
+@pytest.mark.integration
 def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv(compiled.COMPILED_VARIABLE)
@@ -556,6 +562,7 @@ def test_failed_compact_leaves_no_output(workdir: Path, monkeypatch: pytest.Monk
     assert not (workdir / "failed").exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", ["open_backup", "prepare", "_create_wal"])
 def test_one_of_two_concurrent_restores_succeeds(
     workdir: Path, monkeypatch: pytest.MonkeyPatch, step: str
@@ -575,6 +582,7 @@ def test_one_of_two_concurrent_restores_succeeds(
     assert run(["check", "d", "--wal-dir", "w"]) == 0
 
 
+@pytest.mark.integration
 def test_restore_keeps_a_log_that_was_created_meanwhile(
     workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -590,6 +598,7 @@ def test_restore_keeps_a_log_that_was_created_meanwhile(
     assert run(["check", "other", "--wal-dir", "w"]) == 0
 
 
+@pytest.mark.integration
 def test_restore_accepts_a_wal_directory_in_the_data_directory_if_empty(workdir: Path) -> None:
     command = ["snapshot", "restore", saved(workdir), "--data-dir", "d", "--wal-dir", "d/wal"]
     os.makedirs("d/wal/other")

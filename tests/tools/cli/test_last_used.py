@@ -16,6 +16,8 @@ from tests.support.members.clusters import restore_in_place, running_cluster
 from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, wait_until
 from tests.tools.cli.calling import Result, call
 
+pytestmark = pytest.mark.integration
+
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"
 
 
@@ -87,7 +89,6 @@ def test_unknown_name_and_limited_caller_are_refused(member: ServerProcess) -> N
     assert (result.out, "needs the role root" in result.err) == ("", True)
 
 
-@pytest.mark.integration
 def test_use_at_a_stopped_or_removed_member_is_not_denied(tmp_path: Path) -> None:
     with running_cluster(KEYDECK, tmp_path, 3, [FAST_HASHES]) as [first, _, last]:
         add_users(first)
@@ -105,7 +106,6 @@ def test_use_at_a_stopped_or_removed_member_is_not_denied(tmp_path: Path) -> Non
         assert fields(first, "ann")["complete_since"] > used_at
 
 
-@pytest.mark.integration
 def test_every_use_is_unknown_on_etcd(tmp_path: Path) -> None:
     with running_cluster(ETCD, tmp_path, flags=[FAST_HASHES]) as [etcd]:
         add_users(etcd)

@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.members.servers import keydeck_server, running
+
+pytestmark = pytest.mark.integration
 
 KVCTL = """
 import importlib, os, sys

@@ -14,6 +14,8 @@ from kvserver.tools.kvctl import main as kvctl_main
 from kvserver.tools.kvutl import main as kvutl_main
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 ETCDCTL = (
     "get,put,del,txn,watch,lease,compaction,member,endpoint,alarm,defrag,move-leader,downgrade,"
     "snapshot,check,lock,elect,user,role,make-mirror,version,completion,help,auth enable,"

@@ -46,6 +46,8 @@ from tests.support.storage.database_files import (
     zero_page,
 )
 
+pytestmark = pytest.mark.integration
+
 DATABASE = "member/snap/db"
 FLUSHED = {b"k%02d" % number: b"value %02d" % number + bytes(500) for number in range(30)}
 LOGGED = {b"late": b"only in the log", b"last": b"the last write"}

@@ -6,7 +6,11 @@ import subprocess
 import sys
 from collections.abc import Callable
 
+import pytest
+
 from tests.support.members.servers import ServerProcess
+
+pytestmark = pytest.mark.integration
 
 LIST_IMPORTS = """
 import sys, click, grpc, kvserver.proto.rpc_pb2

@@ -2,7 +2,11 @@
 
 import tracemalloc
 
+import pytest
+
 from kvserver.tools.kvctl.files import Folder
+
+pytestmark = pytest.mark.integration
 
 
 def test_tree_of_a_deep_key_needs_little_memory() -> None:

@@ -88,6 +88,7 @@ def distinct(held: list[EtcdRole]) -> list[EtcdRole]:
     ]
 
 
+@pytest.mark.integration
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_permission_decisions_match_the_reference_model(held, wire, right: str) -> None:
@@ -96,6 +97,7 @@ def test_permission_decisions_match_the_reference_model(held, wire, right: str) 
     assert decide(held, right, KeyRange.of(*wire)).is_allowed == expected
 
 
+@pytest.mark.integration
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_allowed_and_denied_subranges_cover_the_requested_range(held, wire, right: str) -> None:
@@ -116,6 +118,7 @@ def test_allowed_and_denied_subranges_cover_the_requested_range(held, wire, righ
     assert decision.is_allowed == (not decision.missing)
 
 
+@pytest.mark.integration
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_granting_the_missing_ranges_allows_the_request(held, wire, right: str) -> None:
@@ -124,6 +127,7 @@ def test_granting_the_missing_ranges_allows_the_request(held, wire, right: str) 
     assert decide([*held, EtcdRole("mend", tuple(added))], right, KeyRange.of(*wire)).is_allowed
 
 
+@pytest.mark.integration
 @NO_DEADLINE
 @given(roles, wires())
 def test_readable_ranges_contain_exactly_the_readable_keys(held, wire) -> None:
@@ -135,6 +139,7 @@ def test_readable_ranges_contain_exactly_the_readable_keys(held, wire) -> None:
         assert item.end < following.start
 
 
+@pytest.mark.integration
 @NO_DEADLINE
 @given(st.lists(wires(), max_size=6), keys)
 def test_merging_key_ranges_neither_adds_nor_loses_keys(several, key: bytes) -> None:
@@ -142,6 +147,7 @@ def test_merging_key_ranges_neither_adds_nor_loses_keys(several, key: bytes) -> 
     assert any(key in span for span in union(spans)) == any(key in span for span in spans)
 
 
+@pytest.mark.integration
 @NO_DEADLINE
 @given(wires())
 def test_range_converted_to_form_fields_and_back_has_the_same_keys(wire) -> None:

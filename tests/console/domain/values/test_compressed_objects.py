@@ -16,6 +16,8 @@ from kvserver.admin.values.change_summary import summarize
 from kvserver.admin.values.secret_masks import labelled
 from tests.support.kubernetes.compressed_objects import compressed, frame
 
+pytestmark = pytest.mark.integration
+
 Pack = Callable[[bytes], bytes]
 
 

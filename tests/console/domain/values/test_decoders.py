@@ -24,6 +24,7 @@ def form_round_trip(text: str) -> bytes:
     return submitted_bytes(sent, "\r\n" if "\r\n" in text else "\n")
 
 
+@pytest.mark.integration
 @given(st.one_of(st.binary(max_size=50), st.text(max_size=50).map(str.encode)))
 def test_editable_value_is_unchanged_after_a_round_trip(value: bytes) -> None:
     text = editable_text(value)

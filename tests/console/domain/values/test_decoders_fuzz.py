@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from console.domain.values.decoders import DECODERS, fitting
+
+pytestmark = pytest.mark.integration
 
 ENVELOPE = b"k8s\0"
 CUT_OFF = ENVELOPE + b'\n\x09\n\x02v1\x12\x03Pod\x12\x10hello-from-a-pod\x1a\0"\0'

@@ -38,6 +38,7 @@ def test_diff_of_a_new_value_marks_every_line_as_added() -> None:
     assert [(row.kind, row.text) for row in compare("", "a\n").rows] == [("add", "a")]
 
 
+@pytest.mark.integration
 def test_few_changes_in_a_very_long_text_are_shown() -> None:
     lines = "".join(f"line {number}\n" for number in range(2 * LINES_MAX))
     diff = compare(f"a\n{lines}", f"b\n{lines}end\n")
@@ -45,6 +46,7 @@ def test_few_changes_in_a_very_long_text_are_shown() -> None:
     assert changed == [("del", "a"), ("add", "b"), ("add", "end")]
 
 
+@pytest.mark.integration
 def test_very_many_changed_lines_are_not_shown() -> None:
     long = "x\n" * (LINES_MAX + 1)
     assert compare(long, "y\n").is_too_long
@@ -120,6 +122,7 @@ FORMATS = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("changed", [["n"], ["token"], ["n", "password"], ["password", "token"]])
 def test_exactly_the_changed_fields_are_reported_in_any_formatting(changed: list[str]) -> None:
     before = {"token": "hunter1", "password": "hunter2", "n": "a"}

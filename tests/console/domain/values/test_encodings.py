@@ -40,6 +40,7 @@ def test_message_pack_types_that_json_lacks_become_text() -> None:
     assert json.loads(decoded(value, "msgpack").text) == expected
 
 
+@pytest.mark.integration
 def test_large_gzip_content_is_cut() -> None:
     found = decoded(gzip.compress("é".encode() * INFLATED_BYTES_MAX), "gzip")
     assert found.text.startswith("éé")
@@ -53,6 +54,7 @@ def test_damaged_or_accidental_encoding_is_not_offered(value: bytes) -> None:
     assert not {"gzip", "msgpack", "base64"} & {decoder.name for decoder in fitting(value)}
 
 
+@pytest.mark.integration
 def test_compressed_bytes_are_not_mistaken_for_a_secret() -> None:
     for seed in range(5):
         content = Random(seed).randbytes(150_000).hex(" ", 2).encode()

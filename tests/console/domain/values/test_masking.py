@@ -105,6 +105,7 @@ def test_changed_secret_is_visible_as_a_change() -> None:
     assert compare_bytes(b"pwd=a", b"pwd=a").is_empty
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "unit",
     [

@@ -74,6 +74,7 @@ def test_text_and_truncated_data_are_not_decoded_as_messages() -> None:
     assert not is_message(b"\x08" + b"\xff" * 11)
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(st.one_of(st.binary(max_size=200), st.binary(max_size=60).map(lambda b: b"k8s\x00" + b)))
 def test_decoders_offered_for_random_bytes_never_raise(value: bytes) -> None:
@@ -85,6 +86,7 @@ def test_decoders_offered_for_random_bytes_never_raise(value: bytes) -> None:
         assert "\u202e" not in decoded.text
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(st.recursive(st.binary(max_size=5), lambda inner: inner.map(lambda b: field(1, b[:100]))))
 def test_decoding_nested_protobuf_messages_terminates(value: bytes) -> None:

@@ -78,6 +78,7 @@ def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(throttle, "WAIT_SECONDS_FIRST", throttle.WAIT_SECONDS_MAX)
 
 
+@pytest.mark.integration
 def test_correct_password_is_throttled_after_too_many_failed_attempts(
     ada, client: Browser, long_waits
 ) -> None:
@@ -123,11 +124,13 @@ def test_password_typed_as_the_name_is_not_stored(ada, client: Browser) -> None:
     assert PASSWORD not in str([*AuditRow.objects.values(), *LoginFailure.objects.values()])
 
 
+@pytest.mark.integration
 def test_unknown_names_are_throttled_like_accounts(ada, client: Browser, long_waits) -> None:
     for name in "ada", "unknown", "also unknown":
         assert fail_sign_in(client, FREE_ATTEMPTS + 1, name) == [401] * FREE_ATTEMPTS + [429]
 
 
+@pytest.mark.integration
 def test_browser_that_signed_in_before_is_not_throttled_by_failures_of_others(
     ada, long_waits
 ) -> None:
@@ -143,6 +146,7 @@ def test_browser_that_signed_in_before_is_not_throttled_by_failures_of_others(
     assert sign_in(known).status_code == 302
 
 
+@pytest.mark.integration
 def test_throttling_a_previously_used_browser_does_not_lock_out_others(ada, long_waits) -> None:
     known = Browser()
     sign_in(known)
@@ -213,6 +217,7 @@ def test_password_change_undoes_no_concurrent_change(ada, client, monkeypatch, c
     assert Account.objects.filter(pk=ada.pk, **change).exists()
 
 
+@pytest.mark.integration
 def test_password_change_ends_other_sessions(ada, client: Browser) -> None:
     other = Browser()
     sign_in(client)
@@ -240,6 +245,7 @@ def test_weak_new_password_is_rejected(ada, client: Browser, fields, message: st
     assert message in response.text
 
 
+@pytest.mark.integration
 def test_password_change_throttles_guesses_of_the_current_password(ada, client, long_waits) -> None:
     """This protects an unattended session, and doesn't prevent the owner from signing in."""
     sign_in(client)
@@ -276,6 +282,7 @@ def test_theme_can_be_changed_without_scripts(client: Browser, db) -> None:
     assert "data-theme" not in client.get("/login").text
 
 
+@pytest.mark.integration
 def test_password_of_a_new_account_is_shown_once(as_admin, cluster) -> None:
     fields = {"username": "grace", f"role-{cluster.pk}": int(Role.EDITOR)}
     response = as_admin.post(reverse("new_account"), fields)
@@ -337,6 +344,7 @@ def test_spaces_around_the_name_are_ignored_at_sign_in(ada: Account, client: Bro
     assert sign_in(client, username=" ada ").status_code == 302
 
 
+@pytest.mark.integration
 def test_first_sign_in_continues_to_the_opened_link(ada: Account, client: Browser) -> None:
     temporary = ada.reset_password()
     page = client.get(sign_in(client, temporary, next="/guides?from=link").url)
@@ -344,6 +352,7 @@ def test_first_sign_in_continues_to_the_opened_link(ada: Account, client: Browse
     assert changed.url == "/guides?from=link"
 
 
+@pytest.mark.integration
 def test_suspended_role_is_explained_and_not_changed_without_effect(ada: Account) -> None:
     cluster = Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
     ada.grants.create(cluster=cluster, role=Role.VIEWER, needs_own_user=True)
@@ -368,6 +377,7 @@ def test_missing_account_is_not_reported_in_the_words_of_django(db) -> None:
     assert page.status_code == 404 and "given query" not in page.text
 
 
+@pytest.mark.integration
 def test_password_reset_lifts_the_delay_after_wrong_passwords(ada, client: Browser) -> None:
     for _ in range(FREE_ATTEMPTS):
         sign_in(client, "wrong")
@@ -406,6 +416,7 @@ def test_error_about_own_access_is_at_the_cleared_box(db, box: str) -> None:
     assert errors(form.submit(browser, {box: None})) == {box}
 
 
+@pytest.mark.integration
 def test_sidebar_offers_backups_only_to_accounts_that_may_open_them(db) -> None:
     cluster = Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
     olga = browser_of(make_account("olga", cluster, Role.OPERATOR))

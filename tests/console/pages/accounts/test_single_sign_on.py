@@ -25,7 +25,7 @@ from tests.support.access.certificates import Authority
 from tests.support.access.machine_trust import PLACES, install_authority
 from tests.support.programs.oidc_provider import CLIENT, PASSWORD, Provider, running_provider
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.integration, pytest.mark.django_db]
 PEOPLE = {"ada": ["platform"], "bob": ["shop", "other"], "eve": [], "bob ": ["shop"]}
 UNUSUAL_CLAIMS: dict[str, Any] = {
     "groups-in-user-info": {"user_info": {"groups": ["platform"]}},

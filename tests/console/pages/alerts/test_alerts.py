@@ -58,6 +58,8 @@ from tests.support.members.observations import health_of, responding, silent
 from tests.support.members.servers import kinds, wait_until
 from tests.support.programs.etcd_binaries import REPOSITORY
 
+pytestmark = pytest.mark.integration
+
 HEALTHY = health_of([responding(1), responding(2), responding(3)])
 DOWN = health_of([responding(1), responding(2), silent(3)])
 FULL = health_of([responding(1, errors=("memberID:1 alarm:NOSPACE",))])
@@ -511,7 +513,6 @@ def test_stalled_background_work_alerts(cluster, as_admin, recipient) -> None:
 
 
 @pytest.mark.parametrize("kind", kinds())
-@pytest.mark.integration
 def test_real_outage_fires_and_resolves(kind, tmp_path, recipient) -> None:
     hook = recipient(level=2)
 

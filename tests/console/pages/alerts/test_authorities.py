@@ -82,6 +82,7 @@ def test_configured_ca_replaces_those_of_the_machine(recipient, tmp_path, monkey
         send(recipient[0], PAYLOAD)
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
 def test_service_url_can_turn_off_the_verification(tls) -> None:
     with running_webhook(tls=tls) as hook:

@@ -14,6 +14,8 @@ from tests.console.support.mail_server import running_mail_server
 from tests.support.access.certificates import Authority
 from tests.support.programs.etcd_binaries import REPOSITORY
 
+pytestmark = pytest.mark.integration
+
 PAYLOAD = {
     "key": "prod/quorum-lost/5be0c1a97f42",
     "state": "firing",

@@ -154,6 +154,7 @@ def test_markdown_is_escaped_and_the_link_still_works(service, address: str) -> 
     assert "](https://ops.example.com/c/prod)" in sent
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("stored", "changed", "expected"),
     [

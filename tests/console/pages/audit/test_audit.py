@@ -50,6 +50,7 @@ def exported_rows(browser, **query: str) -> list[str]:
     return [json.loads(line)["target"] + " " + json.loads(line)["account"] for line in lines]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("rows")
 def test_audit_rows_can_be_filtered_by_every_field(as_root) -> None:
     all_rows = [f"key-3 {HOSTILE}", "key-3 vera", "key-2 olga", "key-1 olga"]
@@ -100,6 +101,7 @@ def test_invalid_date_in_the_audit_filter_is_reported(as_root, query) -> None:
     assert errors(text) == set(query) and "key-1" in text
 
 
+@pytest.mark.integration
 def test_link_to_older_audit_rows_keeps_the_filter(as_root) -> None:
     for number in range(60):
         AuditRow.objects.create(account_name="a", action="put", target=f"{number}")
@@ -116,6 +118,7 @@ def test_audit_export_is_streamed_in_chunks(as_root, monkeypatch) -> None:
     assert len(streamed(response).splitlines()) == 4
 
 
+@pytest.mark.integration
 def test_cluster_filter_includes_roles_and_rows_from_before_a_rename(as_root) -> None:
     cluster = Cluster.objects.create(slug="east", name="east", endpoints="http://127.0.0.1:1")
     new_account = form_with(as_root.get(reverse("new_account")), "username")

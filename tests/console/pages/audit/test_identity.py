@@ -16,6 +16,8 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.html_forms import form_with
 from tests.console.support.pages import select, streamed, texts
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def as_root(db) -> Browser:

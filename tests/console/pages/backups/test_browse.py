@@ -29,6 +29,8 @@ from tests.console.support.pages import numbers, plain, select, states, text_of
 from tests.console.support.small_disk import MIB, SmallDisk
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def directory(settings, tmp_path, monkeypatch):

@@ -16,6 +16,8 @@ from tests.console.support.pages import errors, select, states, text_of
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK
 
+pytestmark = pytest.mark.integration
+
 SETTINGS = {"days": "7", "every": "6", "unit": "hours", "keep_count": "4"}
 SCHEDULE = SETTINGS | {"is_on": "on"}
 
@@ -83,7 +85,6 @@ def test_disk_unmounted_during_a_download_fails_the_snapshot(
     assert not any(directory.iterdir())
 
 
-@pytest.mark.integration
 def test_member_without_a_quorum_gives_its_data_only_on_request(
     cluster, as_admin, tmp_path, monkeypatch
 ) -> None:

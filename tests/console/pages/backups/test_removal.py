@@ -12,6 +12,8 @@ from kvserver.backup import open_target
 from tests.backup.helpers import write_series
 from tests.console.support.pages import cell, errors, select, states, text_of
 
+pytestmark = pytest.mark.integration
+
 PAGE, SAVE, REMOVE = (
     reverse(name, args=["one"]) for name in ("snapshots", "save_snapshot", "remove_backup")
 )

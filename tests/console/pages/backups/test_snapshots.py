@@ -50,6 +50,8 @@ from tests.support.members.clusters import running_cluster
 from tests.support.members.observations import health_of
 from tests.support.members.servers import KEYDECK
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def directory(settings, tmp_path):
@@ -137,7 +139,6 @@ def test_full_member_is_preferred_to_a_stale_one_for_snapshots(stale: dict) -> N
     assert snapshot_job.source(health).id == 3
 
 
-@pytest.mark.integration
 def test_snapshot_is_not_requested_from_a_member_that_has_just_failed(
     as_admin, synchronous_jobs, tmp_path, monkeypatch
 ) -> None:

@@ -23,6 +23,8 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, fact, numbers, select, states, text_of, texts
 from tests.console.support.snapshots import damage
 
+pytestmark = pytest.mark.integration
+
 PAGE, LIVE, LIST = (
     reverse(name, args=["one"]) for name in ("snapshots", "snapshots_live", "snapshot_list")
 )

@@ -21,6 +21,8 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def directory(tmp_path: Path, settings) -> Path:

@@ -23,6 +23,8 @@ from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import plain, select, states
 from tests.support.members.observations import health_of, silent
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def empty_sampler_cache() -> None:

@@ -12,6 +12,8 @@ from tests.console.support.html_forms import error_with_focus, form_with
 from tests.console.support.pages import states, text_of
 from tests.support.access.certificates import Authority
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def connection(db) -> Cluster:

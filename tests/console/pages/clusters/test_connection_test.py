@@ -69,6 +69,7 @@ def test_connection_test_reports_a_reachable_and_an_unreachable_endpoint_separat
     assert counts(text) == {"members": 1}
 
 
+@pytest.mark.integration
 @pytest.mark.also_on_etcd
 def test_connection_test_gives_a_hint_when_tls_is_used_with_a_plaintext_server(
     as_root, server: ServerProcess
@@ -78,6 +79,7 @@ def test_connection_test_gives_a_hint_when_tls_is_used_with_a_plaintext_server(
     assert "doesn't use TLS; try http://" in plain(text)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 def test_connection_test_names_the_cause_of_a_tls_error(
     as_root, kind: str, tmp_path, monkeypatch, temporary_encryption_key: None
@@ -132,6 +134,7 @@ def test_connection_test_names_the_cause_of_a_tls_error(
         clients.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 def test_connection_test_passes_a_refusal_only_if_each_person_signs_in(
     as_root, kind: str, tmp_path, temporary_encryption_key: None
@@ -201,6 +204,7 @@ def test_connection_test_fails_if_its_tls_settings_are_ignored(
     assert states(text) == ["fails", "tls-unused"]
 
 
+@pytest.mark.integration
 def test_connection_test_works_without_scripts(
     as_root, server: ServerProcess, temporary_encryption_key: None
 ) -> None:
@@ -230,6 +234,7 @@ def test_testing_an_edited_connection_does_not_save_the_changes(
     assert (cluster.endpoints, cluster.environment) == ("http://127.0.0.1:1", "development")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changed", "is_sent"),
     [

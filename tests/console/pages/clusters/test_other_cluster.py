@@ -20,6 +20,8 @@ from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def long_check(monkeypatch: pytest.MonkeyPatch) -> None:

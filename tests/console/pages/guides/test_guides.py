@@ -44,6 +44,7 @@ def test_link_to_a_page_that_is_not_installed_says_where_to_look() -> None:
     )
 
 
+@pytest.mark.integration
 def test_list_of_guides_has_every_guide_in_the_groups_of_the_site(as_viewer) -> None:
     page = BeautifulSoup(as_viewer.get("/guides").text, "html.parser")
     assert [title.text for title in page.select("main h2")][:2] == ["Get started", "Set up"]
@@ -67,6 +68,7 @@ def test_banner_about_a_problem_links_to_its_section() -> None:
     assert 'href="/guides/alerts#no-response"' in html
 
 
+@pytest.mark.integration
 def test_browsers_may_translate_a_guide(as_viewer) -> None:
     page = BeautifulSoup(as_viewer.get("/guides/alerts").text, "html.parser")
     assert page.select_one("main p").find_parent(translate=True)["translate"] == "yes"

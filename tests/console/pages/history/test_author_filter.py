@@ -21,6 +21,8 @@ from tests.support.access.clusters import FAST_HASHES, AuthAdmin
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK
 
+pytestmark = pytest.mark.integration
+
 ADDRESS = "127.0.0.1"
 PAGES = ["history?", "history?show=deleted&", "watch?"]
 
@@ -94,7 +96,6 @@ def test_history_says_that_etcd_records_no_authors(as_viewer, store, prefix) -> 
     assert "etcd records neither" in text_of(page, "[data-state=unknown-authors]")
 
 
-@pytest.mark.integration
 def test_filter_asks_all_members_and_names_the_one_that_is_down(db, tmp_path) -> None:
     browser = browser_of(make_account("root"))
     with running_cluster(KEYDECK, tmp_path, 3) as members:

@@ -25,6 +25,8 @@ from tests.console.support.previews import apply, values
 from tests.support.members.servers import wait_until
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 HISTORY, KEY_HISTORY, BACKUP = (
     reverse(name, args=["one"]) for name in ("history", "key_history", "backup_history")
 )

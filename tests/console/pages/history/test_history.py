@@ -29,9 +29,8 @@ from tests.console.support.pages import (
     words,
 )
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.tiers import sampled
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 def get(browser: Browser, key: bytes, view: str = "key_history", **params: object) -> str:
@@ -138,7 +137,7 @@ def test_comparison_with_a_deleted_version_shows_the_key_as_absent(
     assert texts(text, "[data-state=absent-in-comparison] b") == [str(b)]
 
 
-@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
 def test_history_pages_escape_hostile_keys_and_values(as_viewer, store, prefix, key, value):
     name = prefix + key
     a, b = store.put(name, b"x"), store.put(name, value)

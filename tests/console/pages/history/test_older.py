@@ -10,7 +10,7 @@ from kvserver.client.watch_stream import WatchStream
 from tests.console.support.pages import revisions, select, states, texts
 from tests.tools.cli.calling import call
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 @pytest.fixture

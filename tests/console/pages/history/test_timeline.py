@@ -29,7 +29,7 @@ from tests.console.support.previews import apply, ask, effect, follow, press
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.recorded_writes import replay, write_node_heartbeats
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 @pytest.fixture(autouse=True)
@@ -222,7 +222,6 @@ def test_counts_stop_at_their_size_limit(as_viewer, store, prefix, monkeypatch) 
     assert texts(counts, "li b") == ["1"]
 
 
-@pytest.mark.integration
 def test_recorded_edits_are_found_in_two_clicks_among_heartbeats(as_viewer, store, prefix) -> None:
     def lines_after(*links: str) -> set[str]:
         page = history(as_viewer, prefix)

@@ -17,6 +17,8 @@ from tests.console.support.html_forms import forms_of
 from tests.console.support.keys import page_of, post_to
 from tests.console.support.pages import errors, hidden, links, select, states, text_of, texts, toast
 
+pytestmark = pytest.mark.integration
+
 NEW_LEASE = {"choice": "ttl", "lasts": "30d"}
 FLAG = "\U0001f3f4\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f"
 

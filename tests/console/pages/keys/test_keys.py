@@ -33,7 +33,8 @@ from tests.console.support.pages import (
     toast,
 )
 from tests.console.support.store import Store
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 
 def listed(browser: Browser, prefix: bytes = b"", **params: object) -> str:
@@ -115,7 +116,7 @@ def test_key_list_shows_the_range_bounds_and_key_count_of_a_prefix(
     assert "1 key under" in plain(listed(as_viewer, stem + b"/"))
 
 
-@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
 def test_keys_with_arbitrary_bytes_are_shown_and_found(
     as_viewer, store, prefix, key, value
 ) -> None:

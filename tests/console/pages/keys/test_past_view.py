@@ -8,6 +8,8 @@ from django.urls import reverse
 from console.domain.byte_text import show
 from tests.console.support.pages import select, states, streamed, texts
 
+pytestmark = pytest.mark.integration
+
 PAST_VIEWS = {
     "folder": ("keys", {"prefix": "{}"}),
     "empty folder": ("keys", {"prefix": "{}later/"}),

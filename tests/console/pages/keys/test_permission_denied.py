@@ -20,6 +20,8 @@ from tests.support.access.clusters import enable_auth
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ServerProcess, kinds
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module", params=kinds())
 def auth_server(request, tmp_path_factory) -> Iterator[ServerProcess]:

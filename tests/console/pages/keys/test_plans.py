@@ -19,6 +19,8 @@ from kvserver.admin.batches import Change, batched
 from tests.console.support.pages import errors
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 
 def url(view: str, key: bytes | None = None) -> str:
     return key_url(Cluster(slug="one"), key, view) if key else reverse(view, args=["one"])

@@ -22,6 +22,8 @@ from kvserver.limits import INFLATED_BYTES_MAX
 from tests.console.support.pages import compact, fact, plain, select, states, text_of, texts
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 EVERYTHING = KeyRange(FROM_NUL, FROM_NUL)
 ALL = range(10**9)
 

@@ -17,6 +17,8 @@ from kvserver.client.key_ranges import KeyRange
 from tests.console.support.pages import compact, states, texts
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 
 class Model:
     """An in-memory key store that serves range reads (spec/kv.md R3, R4, R9) and counts them."""

@@ -11,6 +11,8 @@ from tests.console.support.keys import page_of, post_to
 from tests.console.support.pages import counts, fact, select, states
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("key", "before", "after", "expected"),

@@ -21,6 +21,7 @@ def test_digits_in_other_groups_are_no_number(text: str) -> None:
         number_of(text)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("page", ["keys?prefix", "key?key"])
 def test_unusable_revision_is_an_error_in_the_menu(as_viewer, store, prefix, page: str) -> None:
     compacted = store.put(prefix, b"1")

@@ -9,6 +9,8 @@ from console.domain.byte_text import show
 from tests.console.support.pages import hidden, select
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 
 def url(route: str, key: bytes) -> str:
     return f"{reverse(route, args=['one'])}?key={show(key)}"

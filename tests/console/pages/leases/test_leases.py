@@ -27,6 +27,8 @@ from tests.console.support.pages import (
 )
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
+pytestmark = pytest.mark.integration
+
 
 def url(view: str, lease: int) -> str:
     return reverse(view, args=["one", f"{lease:x}"])

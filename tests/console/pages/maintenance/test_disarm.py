@@ -14,7 +14,7 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import counts, errors, states, text_of
 from tests.console.support.store import Store
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 @pytest.fixture

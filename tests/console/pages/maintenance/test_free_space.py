@@ -28,7 +28,8 @@ from tests.console.support.store import Store
 from tests.support.members.clusters import CALM, running_cluster
 from tests.support.members.observations import health_of, responding
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
 VALUE = bytes(20_000)
@@ -98,7 +99,7 @@ def test_compaction_follows_the_revision_field(as_operator, store, prefix) -> No
     assert errors(as_operator.get(PAGE, {"revision": second})) == {"revision"}
 
 
-@pytest.mark.parametrize("text", sampled(["1", "-1", "many", "²", "9" * 18, "9" * 5000]), ids=len)
+@pytest.mark.parametrize("text", ["1", "-1", "many", "²", "9" * 18, "9" * 5000], ids=len)
 def test_revision_outside_the_history_is_rejected(as_operator, text: str) -> None:
     page = as_operator.get(PAGE, {"revision": text, "defragment": "on"})
     assert errors(page) == {"revision"} and not select(page, "#outcome a")
@@ -161,7 +162,6 @@ def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator
     assert not Job.objects.exists()
 
 
-@pytest.mark.integration
 def test_database_full_of_current_values_accepts_writes_only_after_keys_are_deleted(
     db, tmp_path: Path, monkeypatch
 ) -> None:
@@ -190,7 +190,6 @@ def test_database_full_of_current_values_accepts_writes_only_after_keys_are_dele
             Store(client).put(b"/after", VALUE)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 def test_full_database_with_a_member_down_accepts_writes_again(
     db, kind: str, tmp_path: Path
@@ -213,7 +212,6 @@ def test_full_database_with_a_member_down_accepts_writes_again(
             Store(client).put(b"/after", VALUE)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds())
 def test_member_at_the_end_of_a_tunnel_is_defragmented(db, kind: str, tmp_path: Path) -> None:
     flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", *CALM]

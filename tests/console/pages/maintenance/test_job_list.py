@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
 from console.models import Account, Job
 from tests.console.support.pages import select, texts
+
+pytestmark = pytest.mark.integration
 
 PAGE = "/c/one/jobs"
 

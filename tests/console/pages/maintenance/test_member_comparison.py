@@ -214,6 +214,7 @@ def test_disarm_check_with_one_hash_of_three_fails() -> None:
     assert check.level == "danger"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds("3.4"))
 def test_hashes_are_compared_after_compaction_at_the_newest_revision(db, kind, tmp_path) -> None:
     with running_cluster(kind, tmp_path) as [server], server.client() as client:
@@ -286,6 +287,7 @@ def test_comparisons_reject_the_response_of_another_member(monkeypatch) -> None:
     assert not read_on_members(READER, members, b"key")[0][1].serializable.is_answer
 
 
+@pytest.mark.integration
 def test_hashes_are_computed_only_after_a_click(as_admin, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.delattr("console.pages.maintenance.views_member_comparison.hashes_now")

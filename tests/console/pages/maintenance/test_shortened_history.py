@@ -3,11 +3,14 @@
 import time
 from dataclasses import replace
 
+import pytest
 from django.urls import reverse
 
 from console.cluster_api.member_metrics import member_metrics
 from console.monitoring.sampler import sampler
 from tests.console.support.pages import states
+
+pytestmark = pytest.mark.integration
 
 
 def test_early_compaction_is_shown_for_a_day(cluster, as_admin, monkeypatch) -> None:

@@ -245,6 +245,7 @@ def test_size_analysis_job_stores_its_totals(cluster, olga) -> None:
     assert usage_by_prefix(job, 0)[b""].writes == 4
 
 
+@pytest.mark.integration
 def test_stopped_size_analysis_shows_its_partial_result(cluster, olga, monkeypatch) -> None:
     monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
@@ -303,6 +304,7 @@ def test_size_analysis_reads_the_history_in_several_requests_without_gaps(cluste
     assert job.result["read_to"] == 9
 
 
+@pytest.mark.integration
 def test_size_analysis_stays_within_its_limits_and_says_when_it_reached_them(
     cluster, olga, monkeypatch
 ) -> None:
@@ -314,6 +316,7 @@ def test_size_analysis_stays_within_its_limits_and_says_when_it_reached_them(
     assert "partly-scanned" in states(page)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("folders", "is_shallow"), [(2000, False), (2001, True)])
 def test_sizes_page_says_why_deeper_prefixes_are_missing(
     cluster, olga, folders, is_shallow
@@ -343,6 +346,7 @@ def test_size_analysis_can_run_during_a_defragmentation(cluster, olga) -> None:
         jobs.create_for(cluster, olga, Job.Kind.SPACE, [])
 
 
+@pytest.mark.integration
 def test_results_of_old_size_analyses_are_deleted(cluster, olga) -> None:
     scans = [
         scan(cluster, olga, reader_of(EVENTS, FakeReader({})))
@@ -365,6 +369,7 @@ def test_size_analysis_of_etcd_reads_no_history(cluster, olga, store, prefix, mo
     assert cell(page.text, "Live") and not cell(page.text, "History")
 
 
+@pytest.mark.integration
 def test_size_analysis_of_a_real_cluster_reports_usage_by_prefix(
     cluster, olga, store, prefix, monkeypatch
 ) -> None:
@@ -395,6 +400,7 @@ def test_size_analysis_of_a_real_cluster_reports_usage_by_prefix(
     assert browser.get(reverse("sizes", args=["one"]) + "?depth=99&sort=<b>").status_code == 200
 
 
+@pytest.mark.integration
 @pytest.mark.also_on_etcd
 def test_paged_key_scan_returns_all_keys_of_a_real_member(cluster, store, prefix) -> None:
     names = [prefix + b"%03d" % i for i in range(250)]
@@ -407,6 +413,7 @@ def test_paged_key_scan_returns_all_keys_of_a_real_member(cluster, store, prefix
     assert all(key.size_bytes == 10 for key in found)
 
 
+@pytest.mark.integration
 def test_sizes_page_shows_a_forecast_from_earlier_scans(cluster, olga) -> None:
     first = scan(cluster, olga, reader_of(EVENTS, FakeReader({})))
     url = reverse("sizes", args=["one"])

@@ -21,7 +21,7 @@ from tests.console.support.pages import states, texts
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess
 
-pytestmark = [pytest.mark.django_db, pytest.mark.also_on_etcd]
+pytestmark = [pytest.mark.integration, pytest.mark.django_db, pytest.mark.also_on_etcd]
 PAGE = reverse("clients", args=["one"])
 KEYS = reverse("busiest_keys", args=["one"])
 

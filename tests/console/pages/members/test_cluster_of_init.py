@@ -29,6 +29,8 @@ from tests.support.access.certificates import Authority
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def page(name: str) -> str:
     return reverse(name, args=[LOCAL])
@@ -159,7 +161,6 @@ def secured(local: Cluster, settings, tmp_path: Path) -> Iterator[Cluster]:
 ENABLE = {"reason": "it was off by mistake"}
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("stored_user", ["", "keydeck-console"])
 def test_enabling_authentication_keeps_the_certificate_and_creates_no_user(
     secured: Cluster, as_admin, stored_user: str
@@ -191,7 +192,6 @@ def test_backup_of_the_service_is_monitored_and_restores_keys(
     assert commands[0] == "keydeck restore" and len(commands) == 2
 
 
-@pytest.mark.integration
 def test_authentication_that_is_off_is_a_problem_only_in_a_cluster_from_init(
     secured: Cluster, as_admin, settings
 ) -> None:

@@ -20,6 +20,8 @@ from tests.console.support.pages import select, states, text_of, texts
 from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.servers import KEYDECK_COMMAND, kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def every_poll_reads_metrics(monkeypatch) -> None:
@@ -50,7 +52,6 @@ def test_member_page_charts_the_recorded_metrics(as_viewer, cluster, store, pref
     assert sample.requests_per_second > 0 and sample.memory_bytes > 2**20
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("metrics", ["basic", "extensive"])
 @pytest.mark.parametrize("kind", kinds("3.4", "3.5", "3.6"))
 def test_member_page_has_request_latency_or_names_the_flag(
@@ -79,7 +80,6 @@ def test_member_page_says_why_metrics_are_missing(as_viewer, monkeypatch) -> Non
     assert "collecting" not in states(page)
 
 
-@pytest.mark.integration
 def test_overview_names_the_client_that_calls_wait_for(as_viewer, cluster, tmp_path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members, ExitStack() as stack:
         server = members[0].process

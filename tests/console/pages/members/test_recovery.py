@@ -59,6 +59,7 @@ def test_survivor_is_named_only_if_none_can_be_newer(page_for, survivors, named)
     assert ("newest-unknown" in states(page)) == (named is None)
 
 
+@pytest.mark.integration
 def test_survivor_is_not_named_without_the_member_list(page_for) -> None:
     page = page_for(health_of([silent(0, Cause.NO_LEADER, name="", peer_urls=())]))
     assert "newest-unknown" in states(page)
@@ -145,6 +146,7 @@ def test_restore_is_linked_if_no_member_responds(page_for) -> None:
     assert select(page_for(health_of(LOST)), "main a[href^='?restore']")
 
 
+@pytest.mark.integration
 def test_continuing_from_a_member_is_shown_on_request_if_none_responds(page_for) -> None:
     health = health_of([silent(1), *LOST])
     assert not select(page_for(health), "#survivor")
@@ -154,6 +156,7 @@ def test_continuing_from_a_member_is_shown_on_request_if_none_responds(page_for)
     assert not select(page, "#read")
 
 
+@pytest.mark.integration
 def test_commands_quote_names_and_peer_urls(page_for) -> None:
     member = replace(NEW, name="a $(id)", peer_urls=("http://a'b:2380",))
     health = health_of([member, *LOST])

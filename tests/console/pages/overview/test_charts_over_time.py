@@ -21,6 +21,8 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import select, texts
 from tests.support.members.observations import health_of, responding, silent
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def far(db) -> Cluster:

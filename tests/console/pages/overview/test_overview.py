@@ -37,7 +37,7 @@ from tests.support.members.clusters import ClusterMember, running_cluster
 from tests.support.members.observations import health_of, responding
 from tests.support.members.servers import ServerProcess, freeze, kinds, wait_until
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 def test_overview_shows_a_healthy_single_member_cluster(as_viewer, store) -> None:
@@ -148,7 +148,6 @@ def three_browser(three: list[ServerProcess]) -> Browser:
     return browser_of(make_account("vera", cluster, Role.VIEWER))
 
 
-@pytest.mark.integration
 def test_overview_shows_every_member_as_members_fail(db, three: list[ServerProcess]) -> None:
     make_leader(three, three[0])  # the killed member must not be the leader
     browser = three_browser(three)
@@ -198,7 +197,6 @@ def production_timeouts(long_timeouts, monkeypatch) -> None:
 
 @pytest.mark.usefixtures("production_timeouts")
 @pytest.mark.parametrize("number", [0, 1, 2])
-@pytest.mark.integration
 def test_stopped_member_does_not_delay_pages(
     db, three: list[ServerProcess], number: int, monkeypatch
 ) -> None:
@@ -279,7 +277,6 @@ def operations_page(browser: Browser, name: str, slug: str):
     return browser.get(reverse(name, args=[slug]) + QUERY_BY_PAGE.get(name, ""))
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("production_timeouts")
 def test_only_the_first_page_load_waits_for_a_stopped_member_to_time_out(
     db, three: list[ServerProcess], monkeypatch

@@ -22,6 +22,7 @@ from tests.support.members.servers import ServerProcess
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.integration
 async def test_overview_socket_sends_updates_to_a_viewer(
     server: ServerProcess, store, prefix, monkeypatch
 ) -> None:
@@ -102,6 +103,7 @@ async def test_error_in_a_socket_is_logged(
     assert "RuntimeError: planted" in caplog.text
 
 
+@pytest.mark.integration
 async def test_poll_that_hangs_does_not_block_another_socket(server, monkeypatch) -> None:
     def poll_together(cluster):
         both_are_polling.wait(SECONDS_MAX)

@@ -42,6 +42,7 @@ def test_palette_lists_the_permitted_pages(as_viewer, cluster) -> None:
     assert not {"Maintenance", "Accounts", "New key", other.name} & found.keys()
 
 
+@pytest.mark.integration
 def test_palette_offers_what_the_role_allows(as_editor, as_admin) -> None:
     assert "New key" in options(as_editor)
     assert {"Maintenance", "Accounts", "New connection"} <= options(as_admin).keys()
@@ -172,6 +173,7 @@ def test_palette_escapes_hostile_keys(as_viewer, store, prefix, key, value) -> N
     assert "<script>alert" not in page.text
 
 
+@pytest.mark.integration
 def test_unreachable_cluster_does_not_delay_the_palette(as_admin, cluster) -> None:
     Cluster.objects.update(endpoints="http://127.0.0.1:1")
     assert "Audit log" in options(as_admin, "audit")
@@ -214,6 +216,7 @@ def test_palette_does_not_query_a_cluster_that_the_account_has_no_role_on(
     assert Account.objects.get(username="vera").role_on(cluster) is Role.VIEWER
 
 
+@pytest.mark.integration
 def test_palette_lists_favourites_and_recent_keys_first(
     as_viewer, store: Store, prefix: bytes
 ) -> None:
@@ -236,6 +239,7 @@ def test_palette_lists_favourites_and_recent_keys_first(
     assert first.decode() not in options(as_viewer)
 
 
+@pytest.mark.integration
 def test_palette_lists_all_favourites(as_viewer) -> None:
     names = [f"/favourite/{number}" for number in range(10)]
     for name in names:
@@ -243,6 +247,7 @@ def test_palette_lists_all_favourites(as_viewer) -> None:
     assert list(options(as_viewer))[:10] == names
 
 
+@pytest.mark.integration
 def test_number_of_remembered_recent_keys_is_limited(cluster: Cluster) -> None:
     viewer = make_account("vera", cluster, Role.VIEWER)
     for number in range(RECENT_MAX + 3):
@@ -253,6 +258,7 @@ def test_number_of_remembered_recent_keys_is_limited(cluster: Cluster) -> None:
     assert keys[:2] == ["/5", f"/{RECENT_MAX + 2}"]
 
 
+@pytest.mark.integration
 def test_recent_keys_are_private_to_each_account(
     as_viewer, as_editor, store: Store, prefix: bytes
 ) -> None:

@@ -8,7 +8,7 @@ from django.urls import reverse
 from console.monitoring.authors import changes_of
 from tests.console.support.previews import apply, ask
 
-pytestmark = pytest.mark.also_on_etcd
+pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 
 
 def test_members_record_the_account_of_a_page_and_of_a_job(

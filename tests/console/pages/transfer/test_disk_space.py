@@ -10,6 +10,8 @@ from console.models import Job, Snapshot
 from tests.console.support.previews import apply, ask, follow, problem, upload, values
 from tests.console.support.small_disk import MIB, SmallDisk
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("way", ["history", "snapshot", "copy", "move", "import"])
 def test_repeated_previews_leave_64_mib_free(

@@ -34,6 +34,8 @@ from tests.console.support.previews import (
 )
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.integration
+
 
 def export(browser, prefix: bytes, kind: str, **more: object) -> bytes:
     params = {"prefix": show(prefix), "format": kind, **more}

@@ -29,7 +29,8 @@ from tests.console.support.previews import (
     refuse,
     values,
 )
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
@@ -62,15 +63,13 @@ def lose_response(send):
 @pytest.mark.parametrize("button", ["Undo", "Resume"])
 @pytest.mark.parametrize(
     ("second", "written"),
-    sampled(
-        [
-            (abort, "abcd"),
-            (interrupt, "abcd"),
-            (refuse, "ab"),
-            (lose_request, "ab"),
-            (lose_response, "abcd"),
-        ]
-    ),
+    [
+        (abort, "abcd"),
+        (interrupt, "abcd"),
+        (refuse, "ab"),
+        (lose_request, "ab"),
+        (lose_response, "abcd"),
+    ],
 )
 def test_partial_job_is_undone_or_resumed_exactly(
     as_editor, store, put, prefix, page, monkeypatch, second, written, button
@@ -88,7 +87,7 @@ def test_partial_job_is_undone_or_resumed_exactly(
     assert values(prefix) == {name.encode(): value for name in names} | {b"later": b"v"}
 
 
-@pytest.mark.parametrize("second", sampled([refuse, lose_request, lose_response]))
+@pytest.mark.parametrize("second", [refuse, lose_request, lose_response])
 def test_resumed_job_is_undone_completely_from_either_result(
     as_editor, prefix, page, monkeypatch, second
 ) -> None:

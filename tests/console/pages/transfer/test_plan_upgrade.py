@@ -19,6 +19,8 @@ from tests.console.support.pages import states, text_of
 from tests.console.support.previews import apply, apply_with, ask, follow, refuse, values
 from tests.console.support.small_disk import MIB, SmallDisk
 
+pytestmark = pytest.mark.integration
+
 TO_FORMAT_1 = """
 CREATE TABLE old (
     number INTEGER PRIMARY KEY, kind TEXT, cautions INT, is_selected INT,

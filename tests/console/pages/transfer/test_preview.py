@@ -25,7 +25,8 @@ from tests.console.support.previews import (
     press,
     values,
 )
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 WAYS = ("restore", "copy", "move", "delete")
 
@@ -46,7 +47,7 @@ def removal(as_editor, put, prefix, way: str):
 
 
 @pytest.mark.also_on_etcd
-@pytest.mark.parametrize("way", sampled(WAYS))
+@pytest.mark.parametrize("way", WAYS)
 def test_leased_keys_and_neighbouring_folders_are_left_alone(
     as_editor, store, put, prefix, removal, way
 ) -> None:
@@ -65,7 +66,7 @@ def test_leased_keys_and_neighbouring_folders_are_left_alone(
     assert values(prefix) == before
 
 
-@pytest.mark.parametrize("way", sampled(WAYS))
+@pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("is_atomic", [True, False])
 def test_key_that_changes_after_the_preview_is_kept(
     as_editor, put, prefix, removal, is_atomic, monkeypatch

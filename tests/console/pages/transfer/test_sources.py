@@ -30,7 +30,8 @@ from tests.console.support.previews import (
     problem,
     values,
 )
-from tests.support.tiers import sampled
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.mark.also_on_etcd
@@ -220,9 +221,9 @@ def moved(as_editor, put, prefix):
     return apply(as_editor, press(as_editor, page, "Include"))
 
 
-@pytest.mark.parametrize("ops_max", sampled([2, 128]))
+@pytest.mark.parametrize("ops_max", [2, 128])
 @pytest.mark.parametrize("is_before_preview", [True, False])
-@pytest.mark.parametrize("name", sampled(["1", "2"]))
+@pytest.mark.parametrize("name", ["1", "2"])
 def test_undo_keeps_a_moved_key_whose_old_name_is_taken(
     as_editor, put, prefix, moved, monkeypatch, name, is_before_preview, ops_max
 ) -> None:

@@ -12,6 +12,8 @@ from kvserver.admin.values.secret_masks import MASK
 from tests.console.support.pages import errors, text_of
 from tests.console.support.previews import apply, ask, follow, listed, problem, values
 
+pytestmark = pytest.mark.integration
+
 NAMES = [b"p2", b"p (old)", b"v1-", "größe".encode(), b"back\\slash", b"\xff", b"space "]
 
 

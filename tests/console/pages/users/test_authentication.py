@@ -35,6 +35,8 @@ from tests.console.support.users import access_of, as_user, last_row, put, url
 from tests.support.access.clusters import AuthAdmin
 from tests.support.members.servers import ServerProcess
 
+pytestmark = pytest.mark.integration
+
 REASON = {"reason": "the auditors come on Monday"}
 
 

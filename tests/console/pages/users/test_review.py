@@ -14,6 +14,8 @@ from tests.console.support.pages import cell, fact, links, select, texts
 from tests.console.support.users import as_user, url
 from tests.support.members.servers import KEYDECK
 
+pytestmark = pytest.mark.integration
+
 TIME = r"\d{4}-\d\d-\d\d\s\d\d:\d\d:\d\d"
 
 

@@ -12,6 +12,8 @@ from tests.console.support.html_forms import error_with_focus, forms_of
 from tests.console.support.pages import fact, links, select, states, texts, toast
 from tests.console.support.users import last_row, url
 
+pytestmark = pytest.mark.integration
+
 TEAM = {"name": "pay", "key": "/pay/", "kind": "readwrite"}
 ON_APP = {"name": "app", "key": "/app/"}
 

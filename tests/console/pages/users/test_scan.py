@@ -12,6 +12,8 @@ from tests.console.support.pages import counts, hidden, select, states, text_of,
 from tests.console.support.users import access_of, after_scan, url
 from tests.support.access.clusters import AuthAdmin
 
+pytestmark = pytest.mark.integration
+
 CONFIRMATIONS = {
     "delete_role": {"name": "vault"},
     "revoke_permission": {"name": "vault", "key": "/secrets/", "range_end": "/secrets0"},

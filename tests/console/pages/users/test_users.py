@@ -42,6 +42,8 @@ from tests.console.support.users import (
 from tests.support.access.clusters import AuthAdmin
 from tests.support.members.servers import KEYDECK, ServerProcess
 
+pytestmark = pytest.mark.integration
+
 HOSTILE = "<script>\u202e'\"&/x"
 
 

@@ -68,6 +68,7 @@ def test_number_of_watched_ranges_is_limited() -> None:
     assert found.errors
 
 
+@pytest.mark.integration
 @given(st.lists(RANGES, max_size=5, unique=True))
 def test_watched_ranges_and_filter_round_trip_through_the_url(requested: list[KeyRange]) -> None:
     query = QueryDict(mutable=True)
@@ -79,6 +80,7 @@ def test_watched_ranges_and_filter_round_trip_through_the_url(requested: list[Ke
     assert len({label(keys) for keys in requested}) == len(requested)
 
 
+@pytest.mark.integration
 @given(st.lists(RANGES, max_size=5), KEYS)
 def test_union_of_ranges_covers_each_key_exactly_once(ranges: list[KeyRange], key: bytes) -> None:
     merged = merge_overlapping(ranges)
@@ -86,6 +88,7 @@ def test_union_of_ranges_covers_each_key_exactly_once(ranges: list[KeyRange], ke
     assert not any(a.overlaps(b) for n, a in enumerate(merged) for b in merged[:n])
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.tuples(RANGES, st.integers(1, 2**63 - 1)), max_size=4),
     st.tuples(*[st.integers(0, 2**53)] * 3),

@@ -41,9 +41,8 @@ from tests.console.support.sockets import (
 )
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess, wait_until
-from tests.support.tiers import sampled
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.integration, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)
@@ -115,7 +114,7 @@ def test_watch_page_has_the_rows_of_history(as_viewer, store, prefix) -> None:
     assert texts(watch, ".timeline > li") == texts(history, ".timeline > li")
 
 
-@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
 def test_watch_page_escapes_hostile_keys_and_values(as_viewer, store, prefix, key, value) -> None:
     store.put(prefix + key, value)
     store.put(prefix + key, value)
@@ -268,7 +267,7 @@ async def test_text_filter_applies_to_the_socket(server, store, prefix) -> None:
     await watch.close()
 
 
-@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
 async def test_watch_socket_escapes_hostile_keys_and_values(
     server, store, prefix, key, value
 ) -> None:
