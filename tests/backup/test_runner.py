@@ -329,17 +329,19 @@ def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, t
     assert [ttls[lease] for lease in leases] == list(range(3000, 3100)) and "TTL" not in notes
 
 
-def test_ttl_that_is_stored_later_keeps_the_other_ttls_of_its_file(client, target):
+def test_ttl_that_is_stored_later_keeps_the_other_ttls_of_its_file(client: Client, target) -> None:
     """The first runner can read one TTL of a revision, so the next asks only for the other."""
-    with backing_up(client, target) as runner:
+    with backing_up(client, target, stop_seconds=0.1) as runner:
         known, unread = (client.grant_lease(seconds).ID for seconds in (3000, 4000))
         runner.source.unanswered_lease = unread
         client.txn(then=[Put(f"leased/{lease}", "", lease) for lease in (known, unread)])
         wait_restorable(runner)
-    assert restored_ttls(newest_in(target))[0] == {known: 3000, unread: UNKNOWN_TTL_SECONDS}
+    series = read_catalog(target).newest().series[0].name
     with backing_up(client, target):
         client.put("k", "v")
-    assert restored_ttls(newest_in(target))[0] == {known: 3000, unread: 4000}
+    files = format.list_changes(target, series)
+    stored = [dict(format.read_changes(target, file).ttl_seconds) for file in files]
+    assert [ttls for ttls in stored if unread in ttls] == [{known: 3000, unread: 4000}]
 
 
 def test_lock_with_an_unknown_ttl_lasts_a_minute(client, target) -> None:

@@ -26,6 +26,7 @@ from tests.console.support.previews import (
     fields_of,
     follow,
     listed,
+    press,
     refuse,
     values,
 )
@@ -116,9 +117,10 @@ def test_accepted_change_of_a_key_does_not_hide_its_next_change(
     put("d", b"first edit")
     preview = resume()
     [edited] = numbers_of_unticked(preview)
+    preview = press(as_editor, preview, ticked=[*fields_of(preview)["ticked"], edited])
     with monkeypatch.context() as patch:
         patch.setattr(Writer, "txn", lambda *_: refuse(None))
-        apply(as_editor, preview, ticked=[*fields_of(preview)["ticked"], edited])
+        assert effect(apply(as_editor, preview)) == "Nothing was changed"
 
     put("d", b"second edit")
     apply(as_editor, resume())
