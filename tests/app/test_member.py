@@ -289,6 +289,8 @@ async def test_member_checks_the_storage_quota_before_the_credentials_of_a_reque
         grant, put = rpc_pb2.LeaseGrantRequest(TTL=10), rpc_pb2.PutRequest(key=b"k")
         assert await refused(member.lease.LeaseGrant(grant, metadata=bad_token)) == NO_SPACE
         assert await refused(member.kv.Put(put, metadata=bad_token)) == NO_SPACE
+        txn = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_put=put)])
+        assert await refused(member.kv.Txn(txn, metadata=bad_token)) == NO_SPACE
         revoke = rpc_pb2.LeaseRevokeRequest(ID=7)
         code, _ = await refused(member.lease.LeaseRevoke(revoke, metadata=bad_token))
         assert code is grpc.StatusCode.UNAUTHENTICATED

@@ -26,10 +26,11 @@ class LaggingMember:
         self.proposed: list[Any] = []
         self._answers: list[Any] = []
         access = make_access(setup=self.setup)
-        unused = "runtime node leadership apply_loop header quota request_ids revoker guard"
+        unused = "runtime node leadership apply_loop header request_ids revoker guard"
         self._service = LeaseService(
             **dict.fromkeys(unused.split(), Mock()),
             state=Mock(auth=self.setup.store),
+            quota=SimpleNamespace(check_call=lambda cost, call, identify: identify(call)),
             proposals=SimpleNamespace(propose=lambda *arguments: self.proposed.append(arguments)),
             reads=SimpleNamespace(read=lambda call, answer: self._answers.append(answer)),
             interceptor=Interceptor(Mock(), access),

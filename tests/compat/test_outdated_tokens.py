@@ -65,4 +65,6 @@ def test_every_method_answers_an_outdated_token_as_etcd_does(tmp_path: Path) -> 
     key.write_text("k" * 64)
     ours, etcds = (outcomes(kind, tmp_path, key) for kind in (KEYDECK, ETCD))
     differing = {call: (ours[call], etcds[call]) for call in ours if ours[call] != etcds[call]}
+    # Only Keydeck refuses a deleted user's new leases (spec/lease.md G1).
+    assert differing.pop("deleted: Lease/LeaseGrant {'TTL': 60}") == ("permission denied", "ok")
     assert not differing, "\n".join(map(str, differing.items()))

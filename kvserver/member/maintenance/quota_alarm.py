@@ -10,11 +10,14 @@ So the member ignores the quota during a replay; the other members still enforce
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind
+from kvserver.auth.identity import Identity
 from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
@@ -23,6 +26,8 @@ from kvserver.member.maintenance.space_policy import NEAR_QUOTA_SHARE, Remedy, S
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.runtime import Runtime
 from kvserver.proto import rpc_pb2
+
+C = TypeVar("C")
 
 
 class QuotaAlarm:
@@ -62,6 +67,17 @@ class QuotaAlarm:
     @property
     def _is_active(self) -> bool:
         return (self.member_id, rpc_pb2.NOSPACE) in self._applier.alarms.pairs()
+
+    def check_call(self, cost_bytes: int, call: C, identify: Callable[[C], Identity]) -> Identity:
+        """Run `check` for the user of `call`, and return that user's identity. As in etcd, a full
+        database is reported before an invalid token (spec/kv.md §4)."""
+        try:
+            identity = identify(call)
+        except errors.InvalidAuthToken:
+            self.check(cost_bytes, "")
+            raise
+        self.check(cost_bytes, identity.username)
+        return identity
 
     def check(self, cost_bytes: int, user: str) -> None:
         """Raise `NoSpace` and activate the NOSPACE alarm if `cost_bytes` more would exceed the

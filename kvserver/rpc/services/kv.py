@@ -139,8 +139,7 @@ class KVService:
         request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
         identity = NOBODY
         if self._is_space_short():
-            identity = self._access.identity(call)
-            self._quota.check(put_cost(request), identity.username)
+            identity = self._quota.check_call(put_cost(request), call, self._access.identity)
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         if identity is NOBODY and self._auth.is_enabled:
@@ -172,7 +171,7 @@ class KVService:
         if self._is_space_short():
             if max(len(request.success), len(request.failure)) > self._txn_ops_max:
                 raise errors.TooManyOps  # before the operations are validated
-            self._quota.check(txn_cost(request), self._access.identity(call).username)
+            self._quota.check_call(txn_cost(request), call, self._access.identity)
         is_read_only = check_txn(request, self._txn_ops_max)
         if isinstance(call, UnaryCall):
             call.count_parsed(txn_parsed_bytes(request))

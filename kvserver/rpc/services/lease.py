@@ -140,8 +140,7 @@ class LeaseService:
         """Propose a new lease. Raises `RequestError` if the request is malformed, the database is
         full, or the caller must log in first or has no permission at all (spec/lease.md G1)."""
         request = parse(rpc_pb2.LeaseGrantRequest, body)
-        identity = self._interceptor.identity(call)
-        self._quota.check(LEASE_COST_BYTES, identity.username)
+        identity = self._quota.check_call(LEASE_COST_BYTES, call, self._interceptor.identity)
         self._permit(call, "write", ())
         if self._may_hold_leases(identity):
             self._propose_grant(call, request, identity)

@@ -76,9 +76,10 @@ class FakeMember:
     def lease_keys(self, lease_id: int) -> list[bytes]:
         return list(self.lessor.keys(lease_id))
 
-    def check(self, cost: int, user: str) -> None:
+    def check_call(self, cost: int, call: Any, identify: Callable[[Any], Any]) -> Any:
         if not self.has_room:
             raise errors.NoSpace
+        return identify(call)
 
     def propose(self, kind: Kind, request: Any, waiter: Any, identity: Any = None) -> None:
         self.proposed.append((kind, request))
