@@ -17,8 +17,8 @@ from tests.support.tiers import Tier, tier_of
 
 TEST_SECONDS_MAX = {Tier.FAST: 1.0, Tier.INTEGRATION: 60.0}
 """A test that needs more CPU time is named in the report."""
-TIER_SECONDS_MAX = {Tier.FAST: 200, Tier.INTEGRATION: 3000}
-"""The CPU time that a tier may need on a usual host (tests/README.md)."""
+TIER_SECONDS_MAX = {Tier.FAST: 400, Tier.INTEGRATION: 8000}
+"""With more CPU time, two cores need over four minutes for `make test`, or 90 for `.ci/run`."""
 MAIN_USES = "tests/console/test_main_uses.py"
 """These tests stay in the fast tier, so that it starts real programs."""
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")

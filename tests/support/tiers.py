@@ -37,7 +37,7 @@ PARTS = {
     "first-year": "the production guide, from `init` to the loss of all machines, under systemd",
     "on-call": "the alert rules, and a drill of faults with Prometheus, on Keydeck and on etcd",
     "guides": "the examples of the documentation",
-    "console": "accessibility and keyboard use of every page, and the pages' tests against etcd",
+    "console": "accessibility, less common flows in Chromium, and the pages' tests against etcd",
     "bench": "one short run of the benchmark",
 }
 """The parts of the system tier."""

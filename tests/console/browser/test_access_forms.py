@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit, expect_state, expect_success
 from tests.console.support.store import Store
+
+pytestmark = pytest.mark.system("console")
 
 
 def test_connection_test_result_lasts_only_while_it_is_true(tab: Visit) -> None:

@@ -14,6 +14,8 @@ from tests.console.support.browser import running_chromium, sign_in, visit
 from tests.console.support.serving import ServeProcess
 from tests.support.members.servers import KEYDECK, program
 
+pytestmark = pytest.mark.system("console")
+
 SHOTS = os.environ.get("KEYDECK_SHOTS", "")
 """Optional directory for screenshots of the charts."""
 

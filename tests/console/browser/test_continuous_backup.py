@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit, expect_state, expect_success
 from tests.support.members.servers import wait_until
+
+pytestmark = pytest.mark.system("console")
 
 
 def test_deleted_key_is_found_in_the_continuous_backup(tab: Visit, served, served_store) -> None:

@@ -7,6 +7,8 @@ from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit
 
+pytestmark = pytest.mark.system("console")
+
 
 @pytest.mark.parametrize(
     ("path", "entered", "invalid"),

@@ -11,6 +11,8 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, visit
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
+pytestmark = pytest.mark.system("console")
+
 KEY = b"/history/<b>key"
 
 

@@ -10,6 +10,8 @@ from playwright.sync_api import expect
 from tests.console.support.browser import Visit, expect_state, expect_success
 from tests.console.support.store import Store
 
+pytestmark = pytest.mark.system("console")
+
 LEASE = 0x77
 
 

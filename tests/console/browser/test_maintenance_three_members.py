@@ -25,6 +25,8 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
 
+pytestmark = pytest.mark.system("console")
+
 MAINTENANCE_URL = "/c/local/maintenance"
 
 

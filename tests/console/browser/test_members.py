@@ -20,6 +20,8 @@ from tests.console.support.serving import ServeProcess, console_for
 from tests.support.members.clusters import join, running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, freeze
 
+pytestmark = pytest.mark.system("console")
+
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory) -> Path:

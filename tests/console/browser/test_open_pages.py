@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from functools import partial
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from tests.console.support.browser import Visit
 from tests.console.support.store import Store
 from tests.support.members.servers import wait_until
+
+pytestmark = pytest.mark.system("console")
 
 LEASE = 0x51
 HIDE = "Object.defineProperty(document, 'hidden', {value: true})"

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit, expect_job
+
+pytestmark = pytest.mark.system("console")
 
 
 def test_enter_filters_in_the_filter_and_applies_in_the_name_of_the_cluster(

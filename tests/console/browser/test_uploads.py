@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit
+
+pytestmark = pytest.mark.system("console")
 
 
 def test_import_above_the_request_limit_shows_its_progress(tab: Visit, tmp_path: Path) -> None:

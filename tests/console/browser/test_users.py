@@ -20,6 +20,8 @@ from tests.support.access.clusters import AuthAdmin
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess
 
+pytestmark = pytest.mark.system("console")
+
 PASSWORD = "a password, typed"
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import Visit
 from tests.console.support.store import Store
+
+pytestmark = pytest.mark.system("console")
 
 
 def test_deselected_key_is_not_copied(tab: Visit, served_store: Store) -> None:

@@ -109,6 +109,7 @@ def write_more(visitor: Visitor, member: ServerProcess) -> None:
         generate.write_history(direct, visitor.model, visitor.rng, visitor.keys)
 
 
+@SYSTEM
 @pytest.mark.parametrize("changes_id", [False, True])
 @pytest.mark.parametrize(("kind", "seed", "user"), [(KEYDECK, 20, "root"), (ETCD, 21, "root")])
 def test_pages_agree_with_the_model_after_a_restore(
