@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from html import unescape
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +17,7 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import changes_pb2, clients_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
+from tests.console.support.pages import select
 from tests.console.support.serving import ServeProcess
 from tests.fixtures.releases import (
     PASSWORD,
@@ -168,8 +167,8 @@ def test_console_shows_its_data_and_continues_its_jobs(
 
 def check_snapshot(console: ServeProcess, admin: Visitor, name: str) -> None:
     listing = admin.open("/c/local/maintenance/snapshots")
-    links = set(re.findall(r'"(/c/local/maintenance/snapshots/browse\?file=[^"]*)"', listing))
-    [link] = (unescape(link) for link in links if link.endswith(name))
+    anchors = select(listing, f'tr:has(th[title*="{name}"]) a[href*="/browse?"]')
+    [link] = {anchor["href"] for anchor in anchors}
     admin.post(link, file=link.partition("file=")[2])
     console.wait_until(lambda: "key/01" in admin.open(link))
 

@@ -51,7 +51,9 @@ def test_changes_of_access_are_logged_once_and_without_passwords() -> None:
         member.start()
 
         logged = lines(member, "|".join(ACCESS.values()))
-        assert [line["msg"] for line in logged] == list(ACCESS.values())
+        expected = list(ACCESS.values())
+        expected.insert(expected.index("deleted a user"), "created a role")  # the user's mark
+        assert [line["msg"] for line in logged] == expected
         assert len(lines(member, "failed to apply")) == 1
         [revoked] = lines(member, "revoked a permission")
         assert (revoked["role-name"], revoked["key"], revoked["by"]) == ("shop", "/shop/", "root")
