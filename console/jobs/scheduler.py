@@ -13,9 +13,9 @@ from datetime import datetime, timedelta
 
 from django.utils.timezone import now
 
+from console.backups.saved_snapshots import archive
 from console.cluster_api import clients
 from console.cluster_api.personal_credentials import with_stored_user
-from console.cluster_api.saved_snapshots import archive
 from console.domain.backups import backup_index, uploads
 from console.jobs import partial_uploads, runner, worker
 from console.jobs.backups import snapshot_job

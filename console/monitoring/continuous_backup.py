@@ -13,7 +13,7 @@ from functools import cached_property
 
 from django.utils.timezone import now
 
-from console.cluster_api import continuous_backup, snapshot_directory
+from console.backups import continuous_backup, snapshot_directory
 from console.domain.alerts import (
     BACKUP_FAILED,
     CHECKS_MIN,

@@ -9,8 +9,8 @@ from datetime import timedelta
 from django.db.models import Q
 from django.utils.timezone import localtime, now
 
-from console.cluster_api import saved_snapshots, snapshot_directory
-from console.cluster_api.saved_snapshots import KEPT, MISSING, archive
+from console.backups import saved_snapshots, snapshot_directory
+from console.backups.saved_snapshots import KEPT, MISSING, archive
 from console.domain.alerts import (
     BACKUP_GRACE,
     BACKUP_OVERDUE,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime
 
-from console.cluster_api import snapshot_directory
-from console.cluster_api.continuous_backup import ConnectionRunner
+from console.backups import snapshot_directory
+from console.backups.continuous_backup import ConnectionRunner
 from console.database.encoding import storable
 from console.encryption import SecretLost
 from console.models import ContinuousBackup

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from console.backups.saved_snapshots import archive, verified_file
 from console.cluster_api import snapshots
-from console.cluster_api.saved_snapshots import archive, verified_file
 from console.domain.backups import uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import build, index_path

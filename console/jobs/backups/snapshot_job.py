@@ -15,9 +15,10 @@ from typing import Any, BinaryIO
 from django.utils.timezone import now
 
 from console.audit_log import Outcome, etcdctl_for, note, recorded
-from console.cluster_api import ClusterError, Reader, snapshot_directory
+from console.backups import snapshot_directory
+from console.backups.saved_snapshots import KEPT, archive
+from console.cluster_api import ClusterError, Reader
 from console.cluster_api.maintenance import hashes_now
-from console.cluster_api.saved_snapshots import KEPT, archive
 from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups.archive import ArchiveError
 from console.domain.disk_space import RESERVE_BYTES, room_in

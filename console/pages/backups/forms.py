@@ -7,7 +7,7 @@ from typing import Any
 from django import forms
 from django.http import HttpRequest
 
-from console.cluster_api import snapshot_directory
+from console.backups import snapshot_directory
 from console.models import ContinuousBackup, Snapshot, SnapshotSchedule
 from console.web.errors import sentence
 from console.web.forms import CodeInput, Form, KeyField, NumberField, SettingsForm

@@ -13,8 +13,8 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import note
+from console.backups.saved_snapshots import file_of, label_of, row_of, verified_file
 from console.cluster_api import snapshots
-from console.cluster_api.saved_snapshots import file_of, label_of, row_of, verified_file
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import index_path

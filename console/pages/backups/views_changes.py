@@ -17,9 +17,9 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import note
-from console.cluster_api import backup_changes, continuous_backup
+from console.backups import backup_changes, continuous_backup
+from console.backups.backup_changes import StoredRevision, Timeline, Versions
 from console.cluster_api.authors import RecordedAuthor
-from console.cluster_api.backup_changes import StoredRevision, Timeline, Versions
 from console.cluster_api.read_slots import read_slot
 from console.domain.byte_text import show
 from console.domain.history.changes import describe

@@ -11,9 +11,9 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import snapshot_directory
-from console.cluster_api.continuous_backup import directory_of
-from console.cluster_api.saved_snapshots import KEPT, archive, state_of
+from console.backups import snapshot_directory
+from console.backups.continuous_backup import directory_of
+from console.backups.saved_snapshots import KEPT, archive, state_of
 from console.domain.backups import uploads
 from console.domain.disk_space import room_in
 from console.domain.roles import Role

@@ -11,7 +11,7 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import note
-from console.cluster_api import continuous_backup, saved_snapshots, snapshot_directory
+from console.backups import continuous_backup, saved_snapshots, snapshot_directory
 from console.domain.backups import uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.roles import Role

@@ -15,8 +15,8 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.audit_log import Outcome, client_address, etcdctl_for, note, start_row
-from console.cluster_api import snapshot_directory
-from console.cluster_api.saved_snapshots import KEPT, state_of, verified_file
+from console.backups import snapshot_directory
+from console.backups.saved_snapshots import KEPT, state_of, verified_file
 from console.cluster_api.snapshots import MayBeOutdated, SnapshotStream
 from console.domain.backups.archive import ArchiveError, read_file
 from console.domain.roles import Role

@@ -9,8 +9,8 @@ from django.shortcuts import redirect
 from django.utils.timezone import now
 
 from console.audit_log import note
-from console.cluster_api import snapshot_directory
-from console.cluster_api.saved_snapshots import archive
+from console.backups import snapshot_directory
+from console.backups.saved_snapshots import archive
 from console.domain.backups import uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.disk_space import room_in

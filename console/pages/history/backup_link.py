@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.cluster_api import continuous_backup
+from console.backups import continuous_backup
 from console.domain.roles import Role
 from console.web.access import ConsoleRequest
 from console.web.key_urls import Pairs, page_url, pairs_url

@@ -12,7 +12,7 @@ from django.template.defaultfilters import pluralize
 from django.urls import reverse
 from django_htmx.http import HTMX_STOP_POLLING
 
-from console.cluster_api.saved_snapshots import label_of
+from console.backups.saved_snapshots import label_of
 from console.domain.job_data import SpaceResult
 from console.domain.maintenance.plan import Sizes
 from console.jobs.maintenance.free_space import TITLES

@@ -9,8 +9,8 @@ from typing import Any
 
 from django import forms
 
-from console.cluster_api import continuous_backup
-from console.cluster_api.saved_snapshots import archive, label_of
+from console.backups import continuous_backup
+from console.backups.saved_snapshots import archive, label_of
 from console.domain.roles import Role
 from console.domain.transfer.differences import Caution
 from console.domain.transfer.prefixes import aligned, with_separator

@@ -15,10 +15,11 @@ from django.shortcuts import redirect, render
 from django.utils.timezone import now
 
 from console.audit_log import note
-from console.cluster_api import ClusterError, Compacted, Reader, continuous_backup, snapshots
+from console.backups import continuous_backup
+from console.backups.saved_snapshots import label_of, verified_file
+from console.cluster_api import ClusterError, Compacted, Reader, snapshots
 from console.cluster_api.limited_reader import try_limit_to_readable
 from console.cluster_api.personal_credentials import recall
-from console.cluster_api.saved_snapshots import label_of, verified_file
 from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
 from console.domain.paging import EVERYTHING

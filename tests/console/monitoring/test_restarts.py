@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 from django.utils.timezone import now
 
-from console.cluster_api import Reader, clients, snapshot_directory
+from console.backups import snapshot_directory
+from console.cluster_api import Reader, clients
 from console.jobs import runner, worker
 from console.jobs.scheduler import start_due_snapshots
 from console.models import Alert, Cluster, Job, SnapshotSchedule

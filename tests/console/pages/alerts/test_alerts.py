@@ -16,7 +16,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import continuous_backup, saved_snapshots, snapshot_directory
+from console.backups import continuous_backup, saved_snapshots, snapshot_directory
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import monitored_clusters
 from console.domain.alerts import CHECKS_MIN, LAG_MAX, NOT_MONITORED

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from django.urls import reverse
 
+from console.backups.saved_snapshots import file_of
 from console.cluster_api import Reader, snapshots
-from console.cluster_api.saved_snapshots import file_of
 from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups import backup_index
 from console.domain.backups.archive import ArchiveError

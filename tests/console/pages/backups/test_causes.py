@@ -11,7 +11,7 @@ from django.conf import settings
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import continuous_backup, snapshot_directory
+from console.backups import continuous_backup, snapshot_directory
 from console.cluster_api.client_pool import clients
 from console.domain.alerts import CHECKS_MIN
 from console.jobs import runner, scheduler

@@ -13,9 +13,9 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import snapshot_directory
+from console.backups import snapshot_directory
+from console.backups.continuous_backup import ConnectionRunner, directory_of
 from console.cluster_api.client_pool import clients
-from console.cluster_api.continuous_backup import ConnectionRunner, directory_of
 from console.domain.alerts import CHECKS_MIN, LAG_MAX
 from console.domain.byte_text import show
 from console.domain.disk_space import reserve_on_disks_of
@@ -249,7 +249,7 @@ def test_runner_does_not_share_its_token_with_the_pages(cluster) -> None:
 
 
 def test_runner_checks_its_endpoints_while_it_records(cluster, monkeypatch) -> None:
-    monkeypatch.setattr("console.cluster_api.continuous_backup.CHECK_SECONDS", 0.01)
+    monkeypatch.setattr("console.backups.continuous_backup.CHECK_SECONDS", 0.01)
     backup, checked = ConnectionRunner(cluster, keep_days=1), threading.Event()
     monkeypatch.setattr(backup, "before_series", backup.stopping.wait)
     monkeypatch.setattr(backup._connection.guard, "check", lambda seconds: checked.set())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.urls import reverse
 
-from console.cluster_api import continuous_backup, snapshot_directory
+from console.backups import continuous_backup, snapshot_directory
 from console.jobs import runner
 from console.models import AuditRow, Cluster, ContinuousBackup, Snapshot, SnapshotSchedule
 from kvserver.backup import open_target

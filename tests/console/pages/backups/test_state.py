@@ -8,7 +8,7 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import continuous_backup, snapshot_directory
+from console.backups import continuous_backup, snapshot_directory
 from console.domain.alerts import CHECKS_MIN
 from console.domain.byte_text import show
 from console.jobs import runner, scheduler

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from django.urls import reverse
 
-from console.cluster_api import backup_changes, snapshot_directory
-from console.cluster_api.continuous_backup import directory_of
+from console.backups import backup_changes, snapshot_directory
+from console.backups.continuous_backup import directory_of
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.jobs import runner

@@ -9,8 +9,8 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from console.backups.continuous_backup import directory_of
 from console.cluster_api import Reader
-from console.cluster_api.continuous_backup import directory_of
 from console.domain.byte_text import show
 from console.domain.records import Key
 from console.domain.transfer.differences import Caution

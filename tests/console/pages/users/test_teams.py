@@ -12,15 +12,9 @@ from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import (
-    ClusterError,
-    Reader,
-    Unreachable,
-    auth,
-    own_access,
-    snapshot_directory,
-)
-from console.cluster_api.continuous_backup import directory_of
+from console.backups import snapshot_directory
+from console.backups.continuous_backup import directory_of
+from console.cluster_api import ClusterError, Reader, Unreachable, auth, own_access
 from console.cluster_api.limited_reader import try_limit_to_readable
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role

@@ -12,7 +12,8 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import groupby
 
-from console.cluster_api import continuous_backup, conversion
+from console.backups import continuous_backup
+from console.cluster_api import conversion
 from console.cluster_api.events import BYTES_MAX
 from console.domain.history.timeline import TimelineEntry
 from console.domain.records import Event, Key

@@ -19,7 +19,8 @@ from pathlib import Path
 
 from django.utils.timezone import get_current_timezone
 
-from console.cluster_api import conversion, saved_snapshots, snapshot_directory
+from console.backups import saved_snapshots, snapshot_directory
+from console.cluster_api import conversion
 from console.cluster_api.client_pool import CHECK_SECONDS, clients
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.disk_space import RESERVE_BYTES

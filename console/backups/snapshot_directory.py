@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django.conf import settings
 
-from console.cluster_api.saved_snapshots import KEPT
+from console.backups.saved_snapshots import KEPT
 from console.models import Cluster, ContinuousBackup, Snapshot, SnapshotSchedule
 from kvserver.backup import NotInitialized, TargetError
 

@@ -1,0 +1,1 @@
+"""The files of a connection's backups: saved snapshots and the continuous backup."""
