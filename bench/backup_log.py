@@ -204,7 +204,7 @@ def report_commands(backup: Path, minutes: int) -> bool:
         output = subprocess.run([PROGRAMS / "kvctl", *arguments], capture_output=True, check=True)
         seconds = _children_seconds() - before
         target = Counting(backup)
-        with patch("kvserver.tools.kvctl.backup_changes.open_target", return_value=target):
+        with patch("kvserver.tools.kvctl.history.backup_changes.open_target", return_value=target):
             call(*arguments)
         counts = Counter(target.requests)
         cells = f"{len(output.stdout.splitlines()):,} | {seconds:.2f} s | {counts['GET']:,}"

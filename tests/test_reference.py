@@ -46,7 +46,7 @@ def test_help_text_that_starts_with_a_value_keeps_its_case() -> None:
 @pytest.mark.parametrize(
     ("page", "sources"),
     [
-        ("kvctl", "kvserver/tools/kvctl/*.py"),
+        ("kvctl", "kvserver/tools/kvctl/**/*.py"),
         ("kvutl", "kvserver/tools/kvutl/*.py"),
         ("custom-resources", "kvserver/operator/__main__.py"),
     ],
@@ -58,7 +58,7 @@ def test_page_of_a_command_has_every_visible_option(page: str, sources: str) -> 
 
 @pytest.mark.parametrize("tool", ["kvctl", "kvutl"])
 def test_page_of_a_tool_has_every_command(tool: str) -> None:
-    commands = in_sources(r'command\(\s*"([\w-]+)"', f"kvserver/tools/{tool}/*.py")
+    commands = in_sources(r'command\(\s*"([\w-]+)"', f"kvserver/tools/{tool}/**/*.py")
     assert commands <= set(re.findall(r"^#+ .* (\S+)$", generated(tool), re.MULTILINE))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from console.domain.keys.txn import OperationResult, TxnResult
 from console.domain.records import Event, Key
-from kvserver.admin.values.secret_masks import labelled
+from kvserver.admin.secrets.secret_masks import labelled
 from kvserver.client.txn import Get, Operation, Txn
 from kvserver.proto import kv_pb2, rpc_pb2
 

@@ -25,7 +25,7 @@ from kvserver.operator import backups, continuous_backup, manifests, restores, t
 from kvserver.platform.compiled import MODULES
 from kvserver.proto.rpc_pb2 import AlarmRequest
 from kvserver.testing.ports import free_port, free_ports
-from kvserver.tools.kvctl.check import PERF_SECONDS
+from kvserver.tools.kvctl.cluster.check import PERF_SECONDS
 from kvserver.tools.kvctl.main import kvctl
 from kvserver.tools.kvutl.main import kvutl
 from tests.support.grpc_stubs import MaintenanceStub

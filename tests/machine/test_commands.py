@@ -23,7 +23,7 @@ from kvserver.machine.refresh import refresh
 from kvserver.machine.services import BACKUP, CONSOLE, MEMBER, shared_server_variables
 from kvserver.machine.state import SETTINGS_KEY
 from kvserver.machine.steps import NotYet
-from kvserver.tools.kvctl.doctor import check_backup
+from kvserver.tools.kvctl.cluster.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
 from tests.support.members.servers import wait_until
 from tests.support.programs import s3

@@ -21,7 +21,7 @@ from kvserver.machine.services import BACKUP, MEMBER, start
 from kvserver.machine.state import SETTINGS_KEY, encrypt
 from kvserver.storage.temporary import NoRoom
 from kvserver.tools.cli.arguments import CommandFailed
-from kvserver.tools.kvctl.doctor import check_backup
+from kvserver.tools.kvctl.cluster.doctor import check_backup
 from tests.machine.local_system import LocalSystem, members, put, value, wait_for_backup
 from tests.machine.production_guide import section
 from tests.support.members.clusters import running_cluster

@@ -32,7 +32,7 @@ from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET
 from kvserver.tls.authority import new_authority
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.environment_files import parse_variables, with_variables
-from kvserver.tools.kvctl.doctor import check_refresh
+from kvserver.tools.kvctl.cluster.doctor import check_refresh
 from tests.machine.local_system import LocalSystem
 from tests.support.members.observations import health_of, responding, silent
 from tests.support.members.servers import keydeck_server, running

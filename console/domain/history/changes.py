@@ -10,7 +10,7 @@ from console.domain.values.diff import DIFFERENCES_SHOWN, Diff, compare_if_small
 from console.domain.values.masking import masked_pair
 from console.domain.values.page_budget import COMPARED_BYTES_MAX, count_lines, if_small, timed
 from console.domain.values.value_summary import Summary, summary_of
-from kvserver.admin.values.change_summary import summarize
+from kvserver.admin.history.change_summary import summarize
 from kvserver.admin.values.value_diff import Difference
 
 KEPT_CHARACTERS_MAX = 200

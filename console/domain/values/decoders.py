@@ -24,12 +24,12 @@ from pygments.lexers import JsonLexer
 
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
+from kvserver.admin.history.change_summary import readable_object
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, try_decompress
 from kvserver.admin.kubernetes_objects.objects import decode as decode_object
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.values import message_pack
-from kvserver.admin.values.change_summary import readable_object
 from kvserver.admin.values.encodings import GZIP_MAGIC, from_base64, from_gzip
 from kvserver.admin.values.value_check import (
     YamlReader,

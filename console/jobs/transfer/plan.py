@@ -33,7 +33,7 @@ from console.domain.transfer.differences import BadPlan, Caution, Difference
 from console.jobs.transfer.plan_upgrade import FORMAT, upgrade
 from console.models import Job
 from kvserver.admin.batches import Change, batched_by_folder
-from kvserver.admin.values.secret_masks import labelled
+from kvserver.admin.secrets.secret_masks import labelled
 
 PREVIEW_SECONDS = 3600
 APPLIED_SECONDS = 24 * 3600

@@ -42,7 +42,7 @@ from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, lease_id, list_url, number_of
 from console.web.layout import page_context
 from console.web.long_work import without_limit
-from kvserver.admin.values.secret_masks import has_secrets
+from kvserver.admin.secrets.secret_masks import has_secrets
 from kvserver.admin.values.value_check import apparent_format, check, format_of
 from kvserver.client.txn import Put
 from kvserver.limits import REQUEST_BYTES_MAX

@@ -21,7 +21,7 @@ from console.pages.keys.key_forms import RestoreForm, SeenForm
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.key_urls import key_url
 from kvserver.admin.batches import Leased
-from kvserver.admin.values.secret_masks import MASK
+from kvserver.admin.secrets.secret_masks import MASK
 from kvserver.admin.values.value_check import Problem, problem_of
 from kvserver.client.txn import Delete, Put
 

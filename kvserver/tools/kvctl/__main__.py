@@ -1,7 +1,7 @@
 """The entry point of `kvctl`.
 
 Imports take nearly all the time of a short command. So this program and the client import a module
-inside a function if few commands need it; tests/tools/cli/test_start.py lists these modules."""
+inside a function if few commands need it; tests/tools/kvctl/test_start.py lists these modules."""
 
 import gc
 

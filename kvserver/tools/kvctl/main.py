@@ -39,30 +39,30 @@ SECTIONS: dict[str, dict[str, str | click.Command]] = {
     },
     "More for keys": {
         "edit": "edit.edit",
-        "blame": "blame.blame",
-        "log": "blame.log",
-        "history": "history.history",
-        "diff": "history.diff",
-        "undelete": "history.undelete",
+        "blame": "history.blame.blame",
+        "log": "history.blame.log",
+        "history": "history.revisions.history",
+        "diff": "history.revisions.diff",
+        "undelete": "history.revisions.undelete",
         "tree": "files.tree",
         "export": "files.export",
-        "import": "imports.import_keys",
+        "import": "imports.command.import_keys",
     },
     "Cluster": {
-        "member": "members.member",
-        "endpoint": "endpoints.endpoint",
-        "alarm": "maintenance.alarm",
-        "defrag": "defrag.defrag",
-        "move-leader": "maintenance.move_leader",
-        "downgrade": "maintenance.downgrade",
-        "snapshot": "snapshot.snapshot",
+        "member": "cluster.members.member",
+        "endpoint": "cluster.endpoints.endpoint",
+        "alarm": "cluster.maintenance.alarm",
+        "defrag": "cluster.defrag.defrag",
+        "move-leader": "cluster.maintenance.move_leader",
+        "downgrade": "cluster.maintenance.downgrade",
+        "snapshot": "cluster.snapshot.snapshot",
         "backup": "backup.backup",
     },
     "Find problems": {
-        "doctor": "doctor.doctor",
-        "top": "top.top",
-        "clients": "clients.clients",
-        "check": "check.check",
+        "doctor": "cluster.doctor.doctor",
+        "top": "cluster.top.top",
+        "clients": "cluster.clients.clients",
+        "check": "cluster.check.check",
         "guide": "guide.guide",
     },
     "Locks and elections": {
@@ -70,7 +70,11 @@ SECTIONS: dict[str, dict[str, str | click.Command]] = {
         "elect": "concurrency.elect",
         "locks": "concurrency.locks",
     },
-    "Users and roles": {"auth": "auth.auth", "user": "auth.user", "role": "auth.role"},
+    "Users and roles": {
+        "auth": "access.auth.auth",
+        "user": "access.auth.user",
+        "role": "access.auth.role",
+    },
     "Kubernetes": {"kubernetes": "kubernetes.kubernetes"},
 }
 """The commands in each section of `--help`. A string such as "keys.get" names the module in this
@@ -85,7 +89,7 @@ class LazyCommands(UserDict[str, Any]):
         command = self.data[name]
         if not isinstance(command, str):
             return command
-        module, attribute = command.split(".")
+        module, attribute = command.rsplit(".", 1)
         return getattr(import_module(f"kvserver.tools.kvctl.{module}"), attribute)
 
 

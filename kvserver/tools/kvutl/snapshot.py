@@ -32,9 +32,9 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.backup import find_moment, moment_options, restore_report
+from kvserver.tools.kvctl.cluster.snapshot import allow_outdated_option, save
 from kvserver.tools.kvctl.connection import CtlCommand
 from kvserver.tools.kvctl.machine_defaults import has_machine_defaults
-from kvserver.tools.kvctl.snapshot import allow_outdated_option, save
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database, refuse_compressed
 from kvserver.tools.kvutl.options import UtlSettings, path_argument

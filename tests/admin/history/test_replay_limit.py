@@ -14,7 +14,7 @@ from kvserver.admin.history.replay_limit import (
 )
 from kvserver.client import Put
 from kvserver.client.watch_stream import WatchStream
-from kvserver.tools.kvctl.past_changes import PastChanges
+from kvserver.tools.kvctl.history.past_changes import PastChanges
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ETCD, wait_until
 

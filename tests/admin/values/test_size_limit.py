@@ -8,8 +8,8 @@ import json
 
 import pytest
 
-from kvserver.admin.values import secret_masks
-from kvserver.admin.values.secret_masks import MASK, harmless_length, masked
+from kvserver.admin.secrets import secret_masks
+from kvserver.admin.secrets.secret_masks import MASK, harmless_length, masked
 from kvserver.admin.values.size_limit import TooLarge, limited
 from kvserver.admin.values.value_diff import differences
 

@@ -17,7 +17,7 @@ from kvserver.admin.imports import ImportScope
 from kvserver.admin.values import key_files
 from kvserver.admin.values.key_files import FORMATS, KeyFileError
 from kvserver.proto.kv_pb2 import KeyValue
-from kvserver.tools.kvctl.import_directory import Directory
+from kvserver.tools.kvctl.imports.directory import Directory
 from tests.fuzz.choices import YAML_TEXTS, Choices
 
 Keys = dict[bytes, bytes]

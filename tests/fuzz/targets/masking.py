@@ -7,8 +7,8 @@ import base64
 import gzip
 from pathlib import Path
 
-from kvserver.admin.values.change_summary import summarize
-from kvserver.admin.values.secret_masks import harmless_length, labelled, masked
+from kvserver.admin.history.change_summary import summarize
+from kvserver.admin.secrets.secret_masks import harmless_length, labelled, masked
 from kvserver.admin.values.value_check import is_json
 from tests.fuzz.choices import YAML_TEXTS, Choices
 from tests.fuzz.planted_secrets import Planted, planted_secrets

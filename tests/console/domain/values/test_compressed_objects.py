@@ -11,9 +11,9 @@ from console.domain.values.decoders import fitting, searched_texts
 from console.domain.values.diff import compare_bytes
 from console.domain.values.masking import masked, request_scope
 from console.domain.values.value_summary import summary_of
+from kvserver.admin.history.change_summary import summarize
 from kvserver.admin.kubernetes_objects.objects import encode
-from kvserver.admin.values.change_summary import summarize
-from kvserver.admin.values.secret_masks import labelled
+from kvserver.admin.secrets.secret_masks import labelled
 from tests.support.kubernetes.compressed_objects import compressed, frame
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from console.domain.values.decoders import Decoded, fitting
-from kvserver.admin.values.secret_masks import MASK, masked
+from kvserver.admin.secrets.secret_masks import MASK, masked
 from kvserver.limits import INFLATED_BYTES_MAX
 
 CONTENT = {"size": 2**63, "tags": ["é", None]}

@@ -12,7 +12,7 @@ from console.domain.values.diff import compare_bytes
 from console.domain.values.masking import masked, masked_pair
 from console.domain.values.value_summary import summary_of
 from kvserver.admin.kubernetes_objects.objects import encode
-from kvserver.admin.values.secret_masks import MASK, has_secrets, labelled
+from kvserver.admin.secrets.secret_masks import MASK, has_secrets, labelled
 
 CONTAINER = {"name": "app", "env": [{"name": "DB_PASSWORD", "value": "hunter2"}]}
 POD = {"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [CONTAINER], "nodeName": "node-1"}}

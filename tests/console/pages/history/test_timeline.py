@@ -12,8 +12,8 @@ from console.jobs import runner
 from console.models import AuditRow
 from console.web.change_rows import PAGE_ROWS_MAX
 from kvserver.admin.history import changes
+from kvserver.admin.history.change_summary import summarize
 from kvserver.admin.history.replay import WatchStream
-from kvserver.admin.values.change_summary import summarize
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
 from tests.console.support import shapes

@@ -8,7 +8,7 @@ from django.urls import reverse
 
 from console.domain.byte_text import show
 from console.domain.records import Key
-from kvserver.admin.values.secret_masks import MASK
+from kvserver.admin.secrets.secret_masks import MASK
 from tests.console.support.pages import errors, text_of
 from tests.console.support.previews import apply, ask, follow, listed, problem, values
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from kvserver.admin.values import secret_names
-from kvserver.admin.values.secret_names import COLLECTION, WEAK_WORDS, WORD
+from kvserver.admin.secrets import secret_names
+from kvserver.admin.secrets.secret_names import COLLECTION, WEAK_WORDS, WORD
 
 Span = tuple[int, int]
 """The start and the end of a secret in a text."""

@@ -45,8 +45,8 @@ from kvserver.tools.kvctl.applying import (
 )
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.guarded_writes import write_if_unmodified
-from kvserver.tools.kvctl.history import changed_lines, size_text
-from kvserver.tools.kvctl.import_directory import LIMIT_ADVICE, Directory, without_line_end
+from kvserver.tools.kvctl.history.revisions import changed_lines, size_text
+from kvserver.tools.kvctl.imports.directory import LIMIT_ADVICE, Directory, without_line_end
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
     all_keys,

@@ -28,7 +28,7 @@ from tests.support.programs.tools import coredns_programs, standalone_patroni, t
 
 pytestmark = pytest.mark.system("guides")
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/configuration.md"
+GUIDE = Path(__file__).parents[4] / "docs/guides/configuration.md"
 SECONDS_MAX = 60
 TRAEFIK_FILE = """\
 http:

@@ -14,9 +14,9 @@ from typing import Any
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
+from kvserver.admin.secrets.secret_masks import SecretValue, masked_pair
 from kvserver.admin.values import message_pack
 from kvserver.admin.values.encodings import from_gzip
-from kvserver.admin.values.secret_masks import SecretValue, masked_pair
 from kvserver.admin.values.value_check import is_text
 from kvserver.admin.values.value_diff import Difference, differences
 from kvserver.limits import INFLATED_BYTES_MAX

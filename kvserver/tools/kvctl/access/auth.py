@@ -16,10 +16,10 @@ from kvserver.proto import auth_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments, expect_count
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
-from kvserver.tools.kvctl.auth_files import export_auth, import_auth
+from kvserver.tools.kvctl.access.auth_files import export_auth, import_auth
+from kvserver.tools.kvctl.access.last_use import last_used
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, ask_password
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.last_use import last_used
 
 ROOT = "root"
 ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"

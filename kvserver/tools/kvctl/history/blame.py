@@ -36,8 +36,8 @@ from kvserver.tools.kvctl.connection import (
     connect_to_all_members,
     ctl_command,
 )
+from kvserver.tools.kvctl.history.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 
 
 @ctl_command(
@@ -131,7 +131,7 @@ def _in_cluster(settings: CtlSettings, query: Query, limit: int) -> Found:
 
 def _in_backup(query: Query, limit: int) -> Found:
     from kvserver.backup.change_log import Times
-    from kvserver.tools.kvctl.backup_changes import BackupChanges
+    from kvserver.tools.kvctl.history.backup_changes import BackupChanges
 
     since = query.since.timestamp() if query.since else -math.inf
     until = query.until.timestamp() if query.until else math.inf

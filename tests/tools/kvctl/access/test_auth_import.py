@@ -16,7 +16,7 @@ from kvserver.client import CallFailed, Client
 from kvserver.errors import Code
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 from kvserver.proto import auth_pb2, rpc_pb2
-from kvserver.tools.kvctl import auth_files
+from kvserver.tools.kvctl.access import auth_files
 from tests.support.access.clusters import FAST_HASHES, AuthAdmin
 from tests.support.members.clusters import cluster_of, running_cluster
 from tests.support.members.servers import ETCD, KEYDECK, kinds, program

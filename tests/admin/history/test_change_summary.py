@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
+from kvserver.admin.history.change_summary import summarize
 from kvserver.admin.kubernetes_objects.objects import encode
-from kvserver.admin.values.change_summary import summarize
 from tests.support.recorded_writes import DEPLOYMENT, recorded_writes
 
 

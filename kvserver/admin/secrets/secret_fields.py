@@ -15,8 +15,8 @@ from typing import NamedTuple, TypeAlias
 
 import yaml
 
-from kvserver.admin.values import secret_names
-from kvserver.admin.values.secret_names import COLLECTION, WEAK_WORDS
+from kvserver.admin.secrets import secret_names
+from kvserver.admin.secrets.secret_names import COLLECTION, WEAK_WORDS
 from kvserver.admin.values.value_check import (
     BYTE_ORDER_MARK,
     YAML_DEPTH_MAX,

@@ -25,7 +25,7 @@ from kvserver.admin.health.metrics import LATENCIES, Metrics
 from kvserver.backup import delete_timeline, open_target
 from kvserver.client import Client
 from kvserver.client.key_calls import KeyCalls
-from kvserver.tools.kvctl import doctor
+from kvserver.tools.kvctl.cluster import doctor
 from tests.backup.helpers import write_series, write_users_files
 from tests.support.access.certificates import Authority
 from tests.support.members.in_process import running

@@ -24,6 +24,7 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.access.last_use import last_use_text, read_last_uses
 from kvserver.tools.kvctl.applying import (
     STANDARD_INPUT,
     ApplyOptions,
@@ -32,7 +33,7 @@ from kvserver.tools.kvctl.applying import (
     opened,
     repeated_command,
 )
-from kvserver.tools.kvctl.clients import range_text
+from kvserver.tools.kvctl.cluster.clients import range_text
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
@@ -41,7 +42,6 @@ from kvserver.tools.kvctl.connection import (
     failure_text,
 )
 from kvserver.tools.kvctl.interruption import deferred_signals
-from kvserver.tools.kvctl.last_use import last_use_text, read_last_uses
 
 JWT_WARNING = (
     "! If the cluster uses JWTs, these changes invalidate all of them. A client that doesn't "

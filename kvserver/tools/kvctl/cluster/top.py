@@ -22,6 +22,6 @@ from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
     help="group writes by this many levels of their keys (default 2)",
 )
 def top(settings: CtlSettings, arguments: tuple[str, ...], interval: int, depth: int) -> None:
-    from kvserver.tools.kvctl.dashboard import show_dashboard  # slow to import
+    from kvserver.tools.kvctl.cluster.dashboard import show_dashboard  # slow to import
 
     show_dashboard(settings, interval, depth)

@@ -19,13 +19,13 @@ from functools import cache, partial
 import click
 
 from kvserver.admin.batches import Change, Leased
+from kvserver.admin.history.change_summary import summarize, unpacked_pair
 from kvserver.admin.history.changes import paired
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.values.change_summary import summarize, unpacked_pair
+from kvserver.admin.secrets.secret_masks import labelled, masked, masked_pair
 from kvserver.admin.values.line_diff import hunks
-from kvserver.admin.values.secret_masks import labelled, masked, masked_pair
 from kvserver.admin.values.value_diff import Difference
 from kvserver.client import CallFailed
 from kvserver.client.key_ranges import prefix_range
@@ -52,8 +52,8 @@ from kvserver.tools.kvctl.backup import (
 )
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.guarded_writes import write_if_unmodified
+from kvserver.tools.kvctl.history.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
     all_keys,
@@ -107,7 +107,7 @@ def history(
     compacted = 0
     note = ""
     if backup_url:
-        from kvserver.tools.kvctl.backup_changes import BackupChanges
+        from kvserver.tools.kvctl.history.backup_changes import BackupChanges
 
         events = BackupChanges(backup_url, timeline, key, range_end).events(limit)
     else:
@@ -361,7 +361,7 @@ def undelete(
     stored = None
     searched_from = max(since_rev, 1)  # the cluster must have the revisions from here on
     if backup_url:
-        from kvserver.tools.kvctl.backup_changes import BackupChanges
+        from kvserver.tools.kvctl.history.backup_changes import BackupChanges
 
         # Open the backup first, so that it can't be ahead of what is read from the cluster.
         stored = BackupChanges(backup_url, timeline, key, range_end)

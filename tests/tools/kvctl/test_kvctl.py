@@ -565,7 +565,7 @@ def test_check_signs_in_again_if_its_token_is_rejected(
         kvctl("user", "passwd", "root", "--interactive=false", stdin=b"p")  # ends all tokens
         yield from [rpc_pb2.PutRequest(key=b"k")] * 3
 
-    monkeypatch.setattr("kvserver.tools.kvctl.check.paced", puts)
+    monkeypatch.setattr("kvserver.tools.kvctl.cluster.check.paced", puts)
     with running_cluster(KEYDECK, tmp_path) as [server]:
         kvctl = partial(call, f"--endpoints={server.client_url}", "--user=root:p")
         assert kvctl("user", "add", "root:p").code == kvctl("auth", "enable").code == 0

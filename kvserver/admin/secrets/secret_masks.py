@@ -26,10 +26,10 @@ from functools import cache
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.values import base64_words, secret_names, secret_text
+from kvserver.admin.secrets import base64_words, secret_names, secret_text
+from kvserver.admin.secrets.secret_fields import Document, Scalar, read_document
+from kvserver.admin.secrets.secret_text import Span
 from kvserver.admin.values.encodings import GZIP_MAGIC, from_gzip, read_gzip
-from kvserver.admin.values.secret_fields import Document, Scalar, read_document
-from kvserver.admin.values.secret_text import Span
 from kvserver.admin.values.size_limit import count_unpacked
 from kvserver.admin.values.value_check import is_text
 

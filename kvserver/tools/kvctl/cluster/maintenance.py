@@ -13,13 +13,13 @@ from kvserver.tools.cli.arguments import (
     expect_count,
 )
 from kvserver.tools.cli.fields import alarm_fields
+from kvserver.tools.kvctl.cluster.members import find_member_id
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlGroup,
     CtlSettings,
     ctl_command,
 )
-from kvserver.tools.kvctl.members import find_member_id
 
 # -- move-leader
 

@@ -36,7 +36,7 @@ from kvserver.platform.private_files import unwinding_on_signals
 from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.clients import client_cells, range_text
+from kvserver.tools.kvctl.cluster.clients import client_cells, range_text
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
 STREAM_MESSAGES = "grpc_server_msg_received_total"

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from kvserver.admin.values.secret_masks import MASK, has_secrets, labelled, masked, masked_pair
+from kvserver.admin.secrets.secret_masks import MASK, has_secrets, labelled, masked, masked_pair
 from tests.fuzz.choices import Choices
 from tests.fuzz.planted_secrets import planted_secrets
 from tests.fuzz.targets.masking import check

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from kvserver.tools.kvctl import check
-from kvserver.tools.kvctl.check import Results
+from kvserver.tools.kvctl.cluster import check
+from kvserver.tools.kvctl.cluster.check import Results
 from kvserver.tools.kvctl.connection import Connection
 
 QUICK = [0.01] * 150

@@ -38,8 +38,8 @@ from kvserver.tools.cli.arguments import (
     Switch,
 )
 from kvserver.tools.cli.progress import progress_bar
+from kvserver.tools.kvctl.cluster.defrag import move_leadership
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
-from kvserver.tools.kvctl.defrag import move_leadership
 
 PERF_SECONDS = 60
 PERF_KEY_BYTES = 256

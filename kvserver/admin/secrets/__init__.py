@@ -1,0 +1,1 @@
+"""Finds and masks the secrets in values. Start with `secret_masks.py`."""

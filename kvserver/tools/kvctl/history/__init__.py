@@ -1,0 +1,1 @@
+"""The commands that read past changes: `history`, `diff`, `undelete`, `blame` and `log`."""

@@ -1,0 +1,1 @@
+"""`kvctl import`: its options, its files and directories, and its report."""
