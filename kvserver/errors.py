@@ -57,7 +57,7 @@ class FatalError(KeydeckError):
 
 class DamagedData(FatalError):
     """The member can't continue with its data. The message only says what is damaged, because the
-    remedy depends on the other members (`app/remedy.py`)."""
+    remedy depends on the other members (`app/recovery/remedy.py`)."""
 
 
 class DamagedDatabase(DamagedData):

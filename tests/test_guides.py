@@ -14,7 +14,7 @@ from console.web import help as console_help
 from console.web import setup_errors
 from kvserver import guides
 from kvserver.app import command as server
-from kvserver.app import remedy
+from kvserver.app.recovery import remedy
 from kvserver.tools.kvctl import advice
 from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl import main as kvutl

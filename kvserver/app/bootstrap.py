@@ -9,17 +9,18 @@ A member without data creates a cluster or joins one. Any other member loads, in
 
 The member then applies the committed entries after the applied index again.
 
-A start also continues a repair (`repair.py`). The member record, a small file with the member's IDs
-and peers, then has a lost term: the raft term in which the member discarded its damaged log.
+A start also continues a repair (`recovery/repair.py`). The member record, a small file with the
+member's IDs and peers, then has a lost term: the raft term in which the member discarded its
+damaged log.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
-from kvserver.app.force_new_cluster import removes_members, rewrite_for_new_cluster
+from kvserver.app.recovery.force_new_cluster import removes_members, rewrite_for_new_cluster
 from kvserver.apply.alarms import Alarms
 from kvserver.auth.store import AuthStore
 from kvserver.config import Config
@@ -52,11 +53,11 @@ from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.bbolt.bump import ClockBump
 from kvserver.storage.bbolt.restore import RESTORED_NAME, random_cluster_id
+from kvserver.storage.datadir import refuse_unmounted
 from kvserver.storage.filesystem import FileSystem, read_or_empty
 from kvserver.storage.member_record import (
     RECORD_NAMES,
     MemberRecord,
-    Peer,
     read_record,
     write_record,
 )
@@ -65,7 +66,7 @@ from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StartingPoint, StoredLog, open_starting_point
 from kvserver.storage.wal.end_file import END_NAME, EndFile, read_end
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
-from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SET_ASIDE_SUFFIX, SegmentName, has_segments
+from kvserver.storage.wal.segment import SegmentName, has_segments
 from kvserver.storage.wal.wal import Wal
 
 RESTORED_LOG_BYTES_MAX = 1 << 20
@@ -220,26 +221,6 @@ def _delete_unused_log(
     fs.unlink(os.path.join(wal_dir, str(SegmentName(0, 0))))
 
 
-def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_dir: str) -> None:
-    """Raise `FatalError` if the member keeps its WAL or its database on a separate volume, and that
-    volume has none of its files. The volume is probably not mounted. This doesn't count as damage,
-    because the files may be intact."""
-    for name in record.volumes:
-        path = os.path.normpath(os.path.join(directory, name))
-        if name == record.wal_dir and os.path.abspath(path) != os.path.abspath(wal_dir):
-            # --wal-dir has changed, so the old directory may be empty because the log was moved. If
-            # the flag is wrong instead, `SelfRepair` reports that.
-            continue
-        files = fs.listdir(path) if fs.is_dir(path) else []
-        suffixes = (".wal", ".snap", "db", DAMAGED_SUFFIX, SET_ASIDE_SUFFIX)
-        if not any(file.endswith(suffixes) for file in files):
-            raise FatalError(
-                f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
-                f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
-                "there and start again"
-            )
-
-
 def _refuse_log_from_before_restore(
     fs: FileSystem, directory: str, wal_dir: str, backend: FileBackend
 ) -> None:
@@ -269,11 +250,6 @@ def _refuse_log_from_before_restore(
         )
 
 
-def with_members(record: MemberRecord, members: Iterable[Member]) -> MemberRecord:
-    """Return `record` with `members` as its peers."""
-    return record._replace(peers=tuple(Peer(m.id, m.peer_urls, m.is_learner) for m in members))
-
-
 def _create(
     fs: FileSystem,
     wal_dir: str,
@@ -295,7 +271,7 @@ def _create(
         wal.save(hard_state, entries)
         storage = MemoryStorage(hard_state=hard_state, entries=entries)
         log.info("created a new cluster", **ids)
-    record = with_members(MemberRecord(own_id, cluster), known_members or new_cluster.members())
+    record = MemberRecord(own_id, cluster).with_members(known_members or new_cluster.members())
     recovered = Recovered(record, wal, snapshotter, backend, storage, 0, 0, known_members)
     return replace(recovered, was_empty=True)
 
@@ -368,7 +344,7 @@ def _reopen(
     check_indexes(point, applied)
     members = [decode_member(row) for _, row in backend.items("members")]
     if not record.peers:
-        record = with_members(record, members)
+        record = record.with_members(members)
     if not known_members and record.member_id not in [member.id for member in members]:
         # The member was stopped while it was joining, so use the list that it got then.
         known_members = _recorded_members(record)

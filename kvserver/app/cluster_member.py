@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvserver import errors
-from kvserver.app.known_history import check_repaired
+from kvserver.app.recovery.known_history import check_repaired
 from kvserver.apply.command import Kind
 from kvserver.member.applying.apply_loop import ApplyLoop
 from kvserver.member.consensus.leadership import Leadership
@@ -31,10 +31,10 @@ from kvserver.membership import Membership
 from kvserver.membership.legacy_requests import refuse_v2_keys
 from kvserver.proto import membership_pb2
 from kvserver.raft.rawnode import RawNode
+from kvserver.rafthttp.admission.new_term import has_quorum
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.rafthttp.joining import UNCONFIRMED_HEADER, members_of
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.rafthttp.new_term import has_quorum
 from kvserver.rafthttp.version_monitor import VersionMonitor, Versions
 from kvserver.storage.member_record import MemberRecord
 

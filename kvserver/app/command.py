@@ -1,7 +1,7 @@
 """The `kvserver` command: parses the flags and runs one member until it gets a signal.
 
-If the member needs the data of the others, the command prepares that (`repair.py`) and restarts the
-process. It also restarts it after a pause (`pause.py`).
+If the member needs the data of the others, the command prepares that (`recovery/repair.py`) and
+restarts the process. It also restarts it after a pause (`pause.py`).
 
 See spec/config.md §1 and §7 for the flags and signals."""
 
@@ -22,8 +22,8 @@ from kvserver import guides
 from kvserver.app.convert import NotConverted
 from kvserver.app.listeners import Listeners
 from kvserver.app.pause import Paused, wait_for_earlier_cluster
-from kvserver.app.remedy import choose_remedy
-from kvserver.app.repair import DAMAGE, SelfRepair
+from kvserver.app.recovery.remedy import choose_remedy
+from kvserver.app.recovery.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
 from kvserver.errors import DamagedData, FatalError, KeydeckError
@@ -33,8 +33,8 @@ from kvserver.observability.logs import Logger
 from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.memory import keep_freed_memory
+from kvserver.rafthttp.admission.newcomer import Refill
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.newcomer import Refill
 from kvserver.storage.datadir import DISK_FULL, DataDir, make_room, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record

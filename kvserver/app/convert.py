@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import check_and_adopt_wal_ids, map_bytes, with_members
-from kvserver.app.restored_data import needs_raise
+from kvserver.app.bootstrap import check_and_adopt_wal_ids, map_bytes
+from kvserver.app.recovery.restored_data import needs_raise
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import DamagedData, FatalError, RequestError
 from kvserver.limits import QUOTA_BYTES_DEFAULT
@@ -149,7 +149,7 @@ def reconstruct_record(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
         slices = dict(database.tables()).get(MEMBERS.encode(), ())
         rows = [row for pairs in slices for _, row in pairs]
     try:
-        return with_members(record, map(decode_member, rows))
+        return record.with_members(map(decode_member, rows))
     except ValueError:
         raise ImageError(
             f"the database is damaged: the table {MEMBERS} holds an unreadable record"

@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import Recovered, make_state, with_members
+from kvserver.app.bootstrap import Recovered, make_state
 from kvserver.app.cluster_member import ClusterMember
 from kvserver.app.member_parts import MemberParts
-from kvserver.app.restored_data import is_from_restore
+from kvserver.app.recovery.restored_data import is_from_restore
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.auth.store import AuthStore
 from kvserver.auth.token_options import make_tokens
@@ -39,7 +39,7 @@ from kvserver.platform.scheduler import Scheduler
 from kvserver.raft.config import Config as RaftConfig
 from kvserver.raft.plan import plan_ready
 from kvserver.raft.rawnode import RawNode
-from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.filesystem import FileSystem
@@ -150,7 +150,7 @@ class Core:
         leader, because its list may be older than the stored list.
 
         The same write clears the `lost_index` that a repair has left."""
-        record = with_members(self.recovered.record, self.state.membership.members())
+        record = self.recovered.record.with_members(self.state.membership.members())
         record = record._replace(lost_index=0)
         if self.cluster.published.done() and record != self.recovered.record:
             self.recovered.record = record

@@ -7,7 +7,7 @@ import asyncio
 from dataclasses import dataclass
 
 from kvserver.app.bootstrap import Recovered
-from kvserver.app.restored_data import restored_digest
+from kvserver.app.recovery.restored_data import restored_digest
 from kvserver.member.disk.interfaces import LogThread
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -36,7 +36,7 @@ class DirectoryStore:
         log = recovered.raft_storage
         if member_id not in record.ids and log.hard_state.term <= FIRST_TERM:
             # A joining member learns the digest from the others.
-            digest = restored_digest(recovered) if log.last_index else None
+            digest = restored_digest(log, recovered.backend) if log.last_index else None
             ids = {member_id: new_directory_id(self.clock.wall())}
             record = record._replace(ids=ids, digest=digest)
             write_directories(self.fs, self.directory, record)

@@ -9,8 +9,8 @@ from kvserver.app.bootstrap import NewCluster
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
+from kvserver.rafthttp.admission.running_cluster import refuse_if_bootstrapped
 from kvserver.rafthttp.joining import join
-from kvserver.rafthttp.running_cluster import refuse_if_bootstrapped
 from kvserver.storage.bbolt.bump import ClockBump
 from kvserver.tls import ClientTls
 
@@ -25,7 +25,7 @@ def new_cluster_from(
     contact other members."""
     cluster = {name: tuple(urls) for name, urls in config.initial_cluster.items()}
     urls = tuple(config.initial_cluster.get(config.name, config.initial_advertise_peer_urls))
-    other_urls = other_peer_urls(config)
+    other_urls = config.other_peer_urls
     joins = config.initial_cluster_state == "existing"
     raises_revision = config.force_new_cluster and not config.keep_revisions
     return NewCluster(
@@ -40,15 +40,6 @@ def new_cluster_from(
         before_forcing=before_forcing,
         forced_bump=ClockBump(wall_seconds) if raises_revision else None,
     )
-
-
-def other_peer_urls(config: Config) -> list[str]:
-    """Return the URLs of the other members in `--initial-cluster`."""
-    other_urls: list[str] = []
-    for name, urls in config.initial_cluster.items():
-        if name != config.name:
-            other_urls.extend(urls)
-    return other_urls
 
 
 def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> None:

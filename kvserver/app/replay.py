@@ -6,8 +6,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvserver.app.bootstrap import Recovered
-from kvserver.app.force_new_cluster import requested_bump
-from kvserver.app.history_snapshot import save_history
+from kvserver.app.recovery.force_new_cluster import requested_bump
+from kvserver.app.recovery.history_snapshot import save_history
 from kvserver.apply.alarms import Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier

@@ -19,10 +19,10 @@ from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recove
 from kvserver.app.convert import Limits, from_etcd, reconstruct_record
 from kvserver.app.core import Core, Dependencies
 from kvserver.app.directory_store import DirectoryStore
-from kvserver.app.forced_marker import ForcedMarker
 from kvserver.app.listeners import Listeners
-from kvserver.app.new_cluster import new_cluster_from, other_peer_urls
+from kvserver.app.new_cluster import new_cluster_from
 from kvserver.app.pause import Paused
+from kvserver.app.recovery.forced_marker import ForcedMarker
 from kvserver.app.replay import raise_revision_if_requested
 from kvserver.app.services import Services, client_traffic
 from kvserver.app.systemd import notify_ready
@@ -55,11 +55,11 @@ from kvserver.platform.scheduler import Scheduler
 from kvserver.platform.url_resolution import local_host
 from kvserver.raft.errors import DIVERGED
 from kvserver.rafthttp.admission.gate import Gate
+from kvserver.rafthttp.admission.identity import Identity
+from kvserver.rafthttp.admission.newcomer import Newcomer
+from kvserver.rafthttp.admission.running_cluster import FoundingRefused, refuse_if_quorum
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.rafthttp.newcomer import Newcomer
-from kvserver.rafthttp.running_cluster import FoundingRefused, refuse_if_quorum
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_files import AuthorFiles
 from kvserver.storage.author_log import AuthorLog
@@ -179,7 +179,7 @@ class MemberServer:
         self._listeners.reserve_peer_ports()
         own_urls = (*config.listen_peer_urls, *config.initial_advertise_peer_urls)
         try:
-            refuse_if_quorum(record, other_peer_urls(config), self._listeners.peer_client, own_urls)
+            refuse_if_quorum(record, config.other_peer_urls, self._listeners.peer_client, own_urls)
         except FatalError:
             # A supervisor repeats this start, which must not succeed when the others are down.
             self._forced.record_start(is_forced=True)
@@ -355,7 +355,7 @@ class MemberServer:
         newcomer = Newcomer(
             self._gate,
             self._core.network,
-            other_peer_urls(config),
+            config.other_peer_urls,
             self._log,
             may_refill=config.self_repair,
         )

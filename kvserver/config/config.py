@@ -180,6 +180,12 @@ class Config(NamedTuple):
         return self.quota_backend_bytes or QUOTA_BYTES_DEFAULT
 
     @property
+    def other_peer_urls(self) -> list[str]:
+        """The URLs of the other members in `--initial-cluster`."""
+        others = [urls for name, urls in self.initial_cluster.items() if name != self.name]
+        return [url for urls in others for url in urls]
+
+    @property
     def drops_v2_keys(self) -> bool:
         return self.v2_deprecation != "write-only"
 

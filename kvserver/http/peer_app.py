@@ -25,7 +25,7 @@ from kvserver.platform import failpoints
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.raft.rawnode import RawNode
-from kvserver.rafthttp.identity import Identity, PeerRequestRejected
+from kvserver.rafthttp.admission.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.joining import UNCONFIRMED_HEADER
 from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges

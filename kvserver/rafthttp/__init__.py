@@ -12,14 +12,11 @@ kinds of streams in each direction make four long-lived connections for each pai
     pipeline.py         sends single messages by POST while there is no stream
     frames.py           the encoding of both kinds of streams
     http_client.py      the HTTP client for all requests to other members
-    identity.py         identity of members in headers, and its checks
-    admission/          decides which members may work together
-    newcomer.py, witness.py    the two sides of letting a new data directory in
+    admission/          identifies members, and decides which may work together
     server.py           the peer port's /raft endpoints
     snapshot_sender.py, snapshot_receiver.py   send and receive whole databases
     row_frames.py       the format of a database that is sent between Keydeck members
     joining.py          the requests of a member that starts without data
-    running_cluster.py  refuses a start that would split or replace a running cluster
     health_checker.py, version_monitor.py      periodic requests for the time and the version
 
 Raft never waits for the network: a message that doesn't fit into its queue is dropped. Used only on

@@ -23,8 +23,8 @@ from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger, seconds_of
 from kvserver.platform.clock import Clock
 from kvserver.platform.json_object import JsonObject
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient, HttpConnection, PeerUnreachable, request_head
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import Peer
 
 

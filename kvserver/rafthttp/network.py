@@ -23,10 +23,10 @@ from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
-from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.joining import members_of
 from kvserver.rafthttp.peer import MESSAGE, Peer, PeerContext, RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls, is_peer_url

@@ -13,8 +13,8 @@ from kvserver.errors import KeydeckError
 from kvserver.limits import PEER_PIPELINE_MESSAGES_MAX, PEER_PIPELINE_WORKERS
 from kvserver.raft.codec import encode_message
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
 

@@ -3,7 +3,7 @@
 - `/raft/stream/...` opens a stream, on which this member sends raft messages to the caller.
 - `/raft` receives a single raft message.
 - `/raft/snapshot` and `/raft/snapshot/rows` receive the leader's database.
-- `/raft/admission` lets a new data directory in (`witness.py`).
+- `/raft/admission` lets a new data directory in (`admission/voter.py`).
 - `/raft/probing` returns this member's time, for health checks."""
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from kvserver.rafthttp.admission.facts import (
     facts_of,
 )
 from kvserver.rafthttp.admission.gate import NotAdmitted
-from kvserver.rafthttp.identity import PeerRequestRejected
+from kvserver.rafthttp.admission.identity import PeerRequestRejected
+from kvserver.rafthttp.admission.voter import ADMISSION_PATH, answer_newcomer
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.peer import KINDS
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.transfer import IMAGE_PATH, PROBING_PATH, ROWS_HEADER, ROWS_PATH
-from kvserver.rafthttp.witness import ADMISSION_PATH, answer_newcomer
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import TEXT_HEADERS
 

@@ -36,7 +36,7 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft.types import Snapshot
 from kvserver.rafthttp import row_frames
-from kvserver.rafthttp.identity import PeerRequestRejected
+from kvserver.rafthttp.admission.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.stats import PeerStats

@@ -38,8 +38,8 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft.types import Message, Snapshot
 from kvserver.rafthttp import row_frames
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import Peer, RaftHandler
 from kvserver.rafthttp.transfer import (
     IMAGE_PATH,

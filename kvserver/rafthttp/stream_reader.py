@@ -18,6 +18,7 @@ from kvserver.membership.ids import format_id
 from kvserver.raft.errors import MalformedMessage
 from kvserver.raft.types import Message
 from kvserver.rafthttp.admission.facts import facts_of
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.frames import AppendReader, MessageReader
 from kvserver.rafthttp.http_client import (
     HttpClient,
@@ -25,7 +26,6 @@ from kvserver.rafthttp.http_client import (
     PeerUnreachable,
     request_head,
 )
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.version import minor_version

@@ -28,8 +28,8 @@ from kvserver.observability.logs import Logger
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission.identity import PeerRequestRejected
 from kvserver.rafthttp.frames import LENGTH
-from kvserver.rafthttp.identity import PeerRequestRejected
 
 IMAGE_PATH = "/raft/snapshot"
 ROWS_PATH = "/raft/snapshot/rows"

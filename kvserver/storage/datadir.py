@@ -14,7 +14,7 @@
                *.snap *.snap.db raft snapshots, and databases received from the leader (snap/)
         wal/   *.wal            the raft log (wal/), unless --wal-dir names another directory
         authors/                who wrote each revision (author_files.py)
-        before-force-*.db       the history before a forced start (app/history_snapshot.py)
+        before-force-*.db       the history before a forced start (app/recovery/history_snapshot.py)
       fixtures/                 self-signed TLS certificates
       set-aside/                earlier data, moved there by `keydeck join` or `keydeck restore`
 
@@ -61,9 +61,9 @@ from kvserver.storage.filesystem import (
     replace_file,
 )
 from kvserver.storage.last_use_file import LAST_USE_NAME
-from kvserver.storage.member_record import RECORD_NAMES, read_record
+from kvserver.storage.member_record import RECORD_NAMES, MemberRecord, read_record
 from kvserver.storage.wal.end_file import END_NAME
-from kvserver.storage.wal.segment import DAMAGED_SUFFIX, has_segments, is_locked
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SET_ASIDE_SUFFIX, has_segments, is_locked
 
 FORMAT = 3
 LOCK_NAME = "keydeck.lock"
@@ -503,3 +503,23 @@ def make_room(fs: FileSystem, layout: DataDir, error: Exception, log: Logger) ->
             error=str(error),
         )
     return bool(deleted)
+
+
+def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_dir: str) -> None:
+    """Raise `FatalError` if the member keeps its WAL or its database on a separate volume, and that
+    volume has none of its files. The volume is probably not mounted. This doesn't count as damage,
+    because the files may be intact."""
+    for name in record.volumes:
+        path = os.path.normpath(os.path.join(directory, name))
+        if name == record.wal_dir and os.path.abspath(path) != os.path.abspath(wal_dir):
+            # --wal-dir has changed, so the old directory may be empty because the log was moved. If
+            # the flag is wrong instead, `SelfRepair` reports that.
+            continue
+        files = fs.listdir(path) if fs.is_dir(path) else []
+        suffixes = (".wal", ".snap", "db", DAMAGED_SUFFIX, SET_ASIDE_SUFFIX)
+        if not any(file.endswith(suffixes) for file in files):
+            raise FatalError(
+                f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
+                f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
+                "there and start again"
+            )

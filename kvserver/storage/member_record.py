@@ -1,7 +1,7 @@
 """Stores the facts that a member needs to repair itself: its IDs, peers and earlier repairs.
 
 A member with a damaged WAL or database sets these files aside, and gets the data from the leader
-again (app/repair.py). So the facts must be stored outside these files.
+again (app/recovery/repair.py). So the facts must be stored outside these files.
 
 `member/keydeck.member` holds the CRC-32C of a JSON object as 8 hexadecimal digits, then that
 object. It is replaced atomically. `keydeck.member.copy` has the same content, because during a
@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from google_crc32c import extend as extend_crc
 
+from kvserver.membership import Member
 from kvserver.storage.filesystem import FileSystem, read_or_empty, replace_file
 
 RECORD_NAME = "keydeck.member"
@@ -60,6 +62,10 @@ class MemberRecord(NamedTuple):
         voters = {peer.id for peer in self.peers if not peer.is_learner}
         others = voters - {self.member_id}
         return others.pop() if len(voters) == 2 and len(others) == 1 else 0
+
+    def with_members(self, members: Iterable[Member]) -> MemberRecord:
+        """Return this record with `members` as its peers."""
+        return self._replace(peers=tuple(Peer(m.id, m.peer_urls, m.is_learner) for m in members))
 
 
 class Peer(NamedTuple):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.app.force_new_cluster import PLACEHOLDER_PEER_URL, rewrite_for_new_cluster
+from kvserver.app.recovery.force_new_cluster import PLACEHOLDER_PEER_URL, rewrite_for_new_cluster
 from kvserver.membership import Member
 from kvserver.membership.codec import decode_conf_context, encode_conf_context
 from kvserver.proto import rpc_pb2 as rpc
@@ -117,7 +117,7 @@ async def test_unsafe_no_fsync_disables_syncs(tmp_path: Path, is_unsafe: bool) -
     "failing",
     [
         "kvserver.app.replay.Replay.apply",
-        "kvserver.app.history_snapshot._append_digest",
+        "kvserver.app.recovery.history_snapshot._append_digest",
         "kvserver.app.replay.encode_legacy_image",
     ],
 )
@@ -186,7 +186,7 @@ async def test_full_disk_does_not_prevent_a_forced_start(
     if is_noticed_early:
         monkeypatch.setattr(RealFileSystem, "free_bytes", lambda self, path: 30_000_000)
     else:
-        monkeypatch.setattr("kvserver.app.history_snapshot._append_digest", fill_disk)
+        monkeypatch.setattr("kvserver.app.recovery.history_snapshot._append_digest", fill_disk)
     async with running(tmp_path, force_new_cluster=True) as member:
         assert (await member.kv.Put(rpc.PutRequest(key=b"k"))).header.revision > 10**12
         assert member.log.find("cannot save the history in a snapshot; continuing without it")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.app.known_history import HistoryMismatch, KnownHistory
+from kvserver.app.recovery.known_history import HistoryMismatch, KnownHistory
 from kvserver.membership import Member as Listed
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rafthttp.admission.facts import Facts, Stage

@@ -18,13 +18,13 @@ from kvserver import errors
 from kvserver.app.bootstrap import NewCluster
 from kvserver.errors import FatalError
 from kvserver.membership import Member, cluster_id
+from kvserver.rafthttp.admission.running_cluster import refuse_if_bootstrapped, refuse_if_quorum
 from kvserver.rafthttp.joining import (
     JoinedCluster,
     fetch_members,
     join,
     match_members,
 )
-from kvserver.rafthttp.running_cluster import refuse_if_bootstrapped, refuse_if_quorum
 from kvserver.storage.member_record import MemberRecord, Peer
 from kvserver.tls import ClientTls, TlsSettings
 from tests.support.members.in_process import running
@@ -250,7 +250,7 @@ def test_force_new_cluster_is_refused_only_if_an_ordinary_start_has_a_quorum(
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_force_new_cluster_is_refused_while_a_member_is_silent(monkeypatch, scheme: str) -> None:
-    monkeypatch.setattr("kvserver.rafthttp.running_cluster.QUORUM_CHECK_SECONDS_MAX", 0.3)
+    monkeypatch.setattr("kvserver.rafthttp.admission.running_cluster.QUORUM_CHECK_SECONDS_MAX", 0.3)
     tls = ClientTls(TlsSettings(), print)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"{scheme}://127.0.0.1:{silent.getsockname()[1]}"

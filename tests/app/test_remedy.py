@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvserver import guides
-from kvserver.app import remedy
 from kvserver.app.command import EXIT_FAILED
+from kvserver.app.recovery import remedy
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import RECORD_NAMES, Peer, read_record, write_record
 from kvserver.tools.kvutl.check import SELF_REPAIR

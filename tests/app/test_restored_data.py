@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.app.bootstrap import NewCluster, Recovered, recover
 from kvserver.app.convert import Limits, NotConverted, from_etcd, to_etcd
-from kvserver.app.restored_data import restored_digest
+from kvserver.app.recovery.restored_data import restored_digest
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import internal_pb2
@@ -45,7 +45,7 @@ def opened(directory: Path) -> Iterator[Recovered]:
 
 def digest_of(directory: Path) -> int:
     with opened(directory) as recovered:
-        return restored_digest(recovered)
+        return restored_digest(recovered.raft_storage, recovered.backend)
 
 
 def restored(snapshot: Path, directory: Path, *flags: str) -> Path:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.app.remedy import SALVAGE
+from kvserver.app.recovery.remedy import SALVAGE
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.members.clusters import SECONDS_MAX, cluster_of
 from tests.support.members.servers import KEYDECK_COMMAND, PROGRAMS

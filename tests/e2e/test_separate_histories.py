@@ -17,7 +17,7 @@ from kvserver.client import Client
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.codec import encode_message
 from kvserver.raft.types import Message, MessageType
-from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.admission.identity import Identity
 from tests.support.grpc_stubs import WatchStub
 from tests.support.members.clusters import Cluster, ClusterMember, cluster_of, restore_in_place
 from tests.support.members.servers import KEYDECK_COMMAND, kinds, program, refusal, wait_until

@@ -142,7 +142,7 @@ inline crash(who) {
     fi
 }
 
-/* app/repair.py */
+/* app/recovery/repair.py */
 inline lose_log() {
     losses++;
     crash(me);

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse
-from kvserver.rafthttp.identity import Identity
 from tests.support.members.in_process import Member
 
 UNKNOWN_ID = 0x1234

@@ -22,9 +22,9 @@ from kvserver.rafthttp.admission.facts import (
     new_directory_id,
 )
 from kvserver.rafthttp.admission.gate import IDS_MAX, Gate, NotAdmitted
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.admission.rule import Own, Verdict, decide
-from kvserver.rafthttp.identity import Identity
-from kvserver.rafthttp.witness import ADMISSION_PATH, answer_newcomer
+from kvserver.rafthttp.admission.voter import ADMISSION_PATH, answer_newcomer
 from kvserver.storage.directory_file import (
     DIRECTORIES_NAME,
     GENERATIONS_NAME,

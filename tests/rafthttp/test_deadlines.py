@@ -11,9 +11,9 @@ from kvserver.limits import PEER_HEARTBEAT_SECONDS, PEER_IO_SECONDS_MIN
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import stream_timeouts
 from kvserver.rafthttp.peer import MESSAGE, Peer, PeerContext
 from kvserver.rafthttp.peer_urls import PeerUrls

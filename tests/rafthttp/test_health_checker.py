@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager, closing, suppress
 import pytest
 
 from kvserver.observability.logs import Level, Logger, seconds_of, timestamp
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.testing.ports import free_port

@@ -13,9 +13,9 @@ import pytest
 from kvserver.proto import rpc_pb2
 from kvserver.raft.codec import encode_message
 from kvserver.raft.types import ConfState, Message, MessageType, Snapshot
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.http_client import HttpConnection, request_head
-from kvserver.rafthttp.identity import Identity
 from kvserver.version import SERVER_VERSION
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.members.in_process import running

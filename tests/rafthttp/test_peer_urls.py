@@ -6,9 +6,9 @@ import asyncio
 
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.http_client import PeerUnreachable
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import Peer, PeerContext
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats

@@ -12,8 +12,8 @@ import pytest
 
 from kvserver.limits import PEER_PIPELINE_WORKERS
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.pipeline import Pipeline
 from kvserver.rafthttp.stats import PeerStats

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvserver.app.repair import SelfRepair
+from kvserver.app.recovery.repair import SelfRepair
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import HardState
-from kvserver.rafthttp.newcomer import Refill
+from kvserver.rafthttp.admission.newcomer import Refill
 from kvserver.storage.last_use_file import UseRecord, read_use_record, write_use_record
 from tests.sim import admission_schedules as schedules
 from tests.sim.schedules import add_member

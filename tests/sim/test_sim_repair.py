@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvserver.app.bootstrap import NewCluster, recover
-from kvserver.app.repair import REPAIR_PERIOD_DAYS, REPAIRS_MAX, SelfRepair
+from kvserver.app.recovery.repair import REPAIR_PERIOD_DAYS, REPAIRS_MAX, SelfRepair
 from kvserver.errors import FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.member.applying import conf_changes

@@ -37,7 +37,7 @@ from kvserver.raft.types import (
     MessageType,
     Snapshot,
 )
-from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.admission.identity import Identity
 
 TEMPORARY_DROP_REASONS: Final = (DropReason.NO_LEADER, DropReason.CANDIDATE, DropReason.TRANSFER)
 """The reasons for which raft drops a proposal that it may accept a moment later."""

@@ -29,8 +29,8 @@ from kvserver.membership.quorum_checks import check_add, check_promote, check_re
 from kvserver.observability.logs import Logger
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChangeType
+from kvserver.rafthttp.admission.new_term import LINEARIZABLE_READ_PATH
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.rafthttp.new_term import LINEARIZABLE_READ_PATH
 from kvserver.rafthttp.peer_urls import is_peer_url
 from kvserver.rpc.local_call import FutureWaiter
 

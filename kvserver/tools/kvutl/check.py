@@ -22,9 +22,8 @@ from kvserver import guides
 from kvserver.app.bootstrap import (
     check_and_adopt_wal_ids,
     check_indexes,
-    refuse_unmounted,
 )
-from kvserver.app.remedy import REPLACE, Remedy, choose_remedy
+from kvserver.app.recovery.remedy import REPLACE, Remedy, choose_remedy
 from kvserver.errors import DamagedDatabase, DamagedLog
 from kvserver.proto import kv_pb2, lease_pb2
 from kvserver.storage.backend.api import Pair
@@ -38,7 +37,13 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.datadir import DataDir, has_format, holds_etcd_database, reject_diverged
+from kvserver.storage.datadir import (
+    DataDir,
+    has_format,
+    holds_etcd_database,
+    refuse_unmounted,
+    reject_diverged,
+)
 from kvserver.storage.filesystem import FileSystem, RealFileSystem
 from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.member_record import MemberRecord, read_record

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver import errors
-from kvserver.app import repair
+from kvserver.app.recovery import repair
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 from kvserver.membership import Member
 from kvserver.membership.quorum_checks import is_in_sync

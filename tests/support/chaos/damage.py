@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from kvserver.app.repair import REPAIRS_MAX
+from kvserver.app.recovery.repair import REPAIRS_MAX
 from tests.support.chaos.cluster import ChaosMember
 from tests.support.chaos.faults import FaultContext, Kill
 from tests.support.storage.damage import KINDS, damage_file

@@ -14,7 +14,7 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvserver.app.repair import REPAIRS_MAX
+from kvserver.app.recovery.repair import REPAIRS_MAX
 from kvserver.errors import DamagedDatabase
 from kvserver.storage.wal.end_file import END_NAME
 from tests.support.sim.disk import DAMAGED_NUMBER, Disk

@@ -18,7 +18,7 @@ from typing import Any
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
 from kvserver.app.directory_store import DirectoryStore
-from kvserver.app.repair import DAMAGE, SelfRepair
+from kvserver.app.recovery.repair import DAMAGE, SelfRepair
 from kvserver.config import Config
 from kvserver.config.complete import complete
 from kvserver.errors import FatalError
@@ -34,9 +34,9 @@ from kvserver.raft import plan
 from kvserver.raft.ready import Ready
 from kvserver.raft.types import HardState, Message
 from kvserver.rafthttp.admission.gate import Gate
-from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.admission.identity import Identity
+from kvserver.rafthttp.admission.newcomer import Newcomer, Refill
 from kvserver.rafthttp.joining import JoinedCluster
-from kvserver.rafthttp.newcomer import Newcomer, Refill
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.rpc.access import Access
 from kvserver.rpc.concurrency.election import ElectionService

@@ -21,8 +21,8 @@ from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.admission import rule
 from kvserver.rafthttp.admission.facts import Facts
 from kvserver.rafthttp.admission.gate import NotAdmitted
+from kvserver.rafthttp.admission.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
-from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.network import without_stale_acknowledgements
 from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls

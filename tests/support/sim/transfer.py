@@ -20,8 +20,8 @@ from kvserver.app.core import Core
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerApp
 from kvserver.member.disk.storage import MemberStorage
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver

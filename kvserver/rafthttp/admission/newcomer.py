@@ -27,12 +27,12 @@ from kvserver.observability.logs import Logger
 from kvserver.rafthttp.admission import rule
 from kvserver.rafthttp.admission.facts import INHERITED, Facts, InvalidFacts, Stage, facts_of
 from kvserver.rafthttp.admission.gate import Gate
+from kvserver.rafthttp.admission.identity import Network
+from kvserver.rafthttp.admission.new_term import end_term, leads_quorum
 from kvserver.rafthttp.admission.rule import Verdict
+from kvserver.rafthttp.admission.voter import ADMISSION_PATH, GENERATION_HEADER, Testimony
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.rafthttp.joining import members_of
-from kvserver.rafthttp.network import PeerNetwork
-from kvserver.rafthttp.new_term import end_term, leads_quorum
-from kvserver.rafthttp.witness import ADMISSION_PATH, GENERATION_HEADER, Testimony
 from kvserver.storage.directory_file import DirectoryRecord
 
 RETRY_SECONDS = 0.25
@@ -97,7 +97,7 @@ class Newcomer:
     def __init__(
         self,
         gate: Gate,
-        network: PeerNetwork,
+        network: Network,
         more_urls: Iterable[str],
         log: Logger,
         *,

@@ -6,9 +6,9 @@ from __future__ import annotations
 import hashlib
 from itertools import chain
 
-from kvserver.app.bootstrap import Recovered
+from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import Snapshot
-from kvserver.storage.backend.api import Backend
+from kvserver.storage.backend.api import Backend, FileBackend
 from kvserver.storage.backend.tables import (
     FINISHED_COMPACT_REVISION,
     META,
@@ -42,16 +42,14 @@ def needs_raise(log: StoredLog, backend: Backend) -> bool:
     return backend.scan(scheduled, _AFTER_ALL_REVISIONS, 2) != [(scheduled, b"")]
 
 
-def restored_digest(recovered: Recovered) -> int:
+def restored_digest(log: MemoryStorage, backend: FileBackend) -> int:
     """Return a nonzero 64-bit digest of the restored data, or 0 if the directory wasn't restored or
     has since taken part in an election. Reads the whole database.
 
     Call this before the member first runs, because it then resumes an unfinished compaction. The
     digest leaves out the members and the cluster's settings, which the tools write differently."""
-    log = recovered.raft_storage
     if not is_from_restore(log.snapshot) or log.entries or log.hard_state.term > FIRST_TERM:
         return 0
-    backend = recovered.backend
     digest = hashlib.sha256(backend.get_from(META, SCHEDULED_COMPACT_REVISION) or b"")
     for rows in chain(backend.scan_all(), map(backend.items, COPIED_TABLES)):
         digest.update(b"".join(chain.from_iterable(rows)))

@@ -13,8 +13,8 @@ from kvserver.raft.types import ConfChangeType, EntryType
 from kvserver.rafthttp.admission import rule
 from kvserver.rafthttp.admission.facts import Facts, InvalidFacts, Stage, facts_of
 from kvserver.rafthttp.admission.gate import Gate
+from kvserver.rafthttp.admission.identity import Network
 from kvserver.rafthttp.admission.rule import Verdict
-from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.bbolt.restore import FIRST_TERM
 from kvserver.storage.directory_file import DirectoryRecord
 from kvserver.transport import HttpRequest, HttpResponse
@@ -22,7 +22,7 @@ from kvserver.transport.http_message import JSON_HEADERS, text_response
 
 ADMISSION_PATH = "/raft/admission"
 GENERATION_HEADER = "x-keydeck-generation"
-"""Asks the witness to store this generation for the sender. Without it, nothing changes."""
+"""Asks the voter to store this generation for the sender. Without it, nothing changes."""
 
 
 class Testimony(NamedTuple):
@@ -41,7 +41,7 @@ class Testimony(NamedTuple):
         return cls(fields.number("term"), fields.number("last_index"), fields.flag("is_settled"))
 
 
-async def answer_newcomer(request: HttpRequest, gate: Gate, network: PeerNetwork) -> HttpResponse:
+async def answer_newcomer(request: HttpRequest, gate: Gate, network: Network) -> HttpResponse:
     """Serve `ADMISSION_PATH`."""
     if request.method != "POST":
         return text_response(405, "Method Not Allowed", Allow="POST")

@@ -20,9 +20,9 @@ from kvserver.limits import BOOTSTRAP_CHECK_SECONDS_MAX, QUORUM_CHECK_SECONDS_MA
 from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.platform.url_resolution import resolve_host, resolved_url
+from kvserver.rafthttp.admission.new_term import LINEARIZABLE_READ_PATH
 from kvserver.rafthttp.http_client import PeerTimedOut, PeerUnreachable
 from kvserver.rafthttp.joining import fetch, fetch_members
-from kvserver.rafthttp.new_term import LINEARIZABLE_READ_PATH
 from kvserver.storage.member_record import MemberRecord
 from kvserver.tls import ClientTls
 

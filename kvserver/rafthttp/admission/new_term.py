@@ -12,8 +12,8 @@ from contextlib import suppress
 from kvserver.membership import Member
 from kvserver.raft.codec import encode_message
 from kvserver.raft.types import Message, MessageType
+from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
-from kvserver.rafthttp.identity import Identity
 
 LINEARIZABLE_READ_PATH = "/downgrade/enabled"
 """The only request of the peer port that makes a linearizable read."""

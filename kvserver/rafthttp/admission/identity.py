@@ -4,11 +4,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.rafthttp.admission.facts import facts_of
 from kvserver.rafthttp.admission.gate import Gate
+from kvserver.rafthttp.http_client import HttpClient
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 CLUSTER_VERSION_MIN = "3.0.0"
@@ -95,3 +97,14 @@ class Identity(NamedTuple):
         """Raise `PeerRequestRejected` unless the request has this cluster's ID."""
         if headers.get("x-etcd-cluster-id") != format_id(self.cluster_id):
             raise PeerRequestRejected(412, "cluster ID mismatch")
+
+
+class Network(Protocol):
+    """The part of `PeerNetwork` that both sides of an admission use."""
+
+    identity: Identity
+    client: HttpClient
+
+    def active_since(self, peer_id: int) -> float | None: ...
+
+    async def ask_if_removed(self, member: Member) -> None: ...

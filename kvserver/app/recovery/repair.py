@@ -9,7 +9,7 @@ Every kind of damage is repaired in the same way:
 4. It starts again with an empty log and its old ID. The leader sends it all data, as it would to a
    new member.
 
-A refill (rafthttp/newcomer.py) uses steps 3 and 4 for a directory that is empty or outdated.
+A refill (rafthttp/admission) uses steps 3 and 4 for a directory that is empty or outdated.
 
 `raft.Config.lost_term` explains how raft stays safe although the member has lost its votes and
 entries."""
@@ -23,10 +23,8 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from kvserver import guides
-from kvserver.app.bootstrap import refuse_unmounted, with_members
-from kvserver.app.known_history import HistoryMismatch, KnownHistory, ReadTable
-from kvserver.app.new_cluster import other_peer_urls
-from kvserver.app.remedy import others_form_majority
+from kvserver.app.recovery.known_history import HistoryMismatch, KnownHistory, ReadTable
+from kvserver.app.recovery.remedy import others_form_majority
 from kvserver.config import Config
 from kvserver.errors import DamagedData, DamagedDatabase, DamagedLog, FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
@@ -35,14 +33,14 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.platform.system import BAD_SECTOR
 from kvserver.rafthttp.admission.facts import Facts, Stage
+from kvserver.rafthttp.admission.identity import Identity
+from kvserver.rafthttp.admission.new_term import end_term, has_quorum
+from kvserver.rafthttp.admission.newcomer import Refill
 from kvserver.rafthttp.admission.rule import Own
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
-from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import members_of
-from kvserver.rafthttp.new_term import end_term, has_quorum
-from kvserver.rafthttp.newcomer import Refill
 from kvserver.storage.backend.intact_rows import scan_table
-from kvserver.storage.datadir import DataDir, data_directories, data_files
+from kvserver.storage.datadir import DataDir, data_directories, data_files, refuse_unmounted
 from kvserver.storage.directory_file import read_directories, write_directories
 from kvserver.storage.filesystem import (
     FileSystem,
@@ -113,7 +111,7 @@ class SelfRepair:
             self.log.error("repairing this member from the others", damage=reason)
             part = "database" if isinstance(damage, DamagedDatabase) else "log"
             repairs = (*record.repairs, Repair(self.clock.wall(), part))[-REPAIRS_MAX:]
-            record = with_members(record, members)
+            record = record.with_members(members)
             record = record._replace(repairs=repairs, lost_index=history.commit_index)
             end = self._record_repair_start(record, end)
         self._replace_files(record, end)
@@ -128,7 +126,7 @@ class SelfRepair:
         assert record is not None, "every start writes the record"
         self._check_disks(0, 0, "this member needs the data of the other members")
         repairs = (*record.repairs, Repair(self.clock.wall(), WHOLE_DIRECTORY))[-REPAIRS_MAX:]
-        record = with_members(record, refill.members)._replace(repairs=repairs, lost_index=0)
+        record = record.with_members(refill.members)._replace(repairs=repairs, lost_index=0)
         # The file lacks the requests that the member has served from another directory.
         if fs.exists(last_use := os.path.join(directory, LAST_USE_NAME)):
             fs.unlink(last_use)
@@ -184,7 +182,7 @@ class SelfRepair:
         urls = [url for peer in other_peers for url in peer.peer_urls]
         # Also try the URLs in --initial-cluster, because the other members may have moved while
         # this member was down.
-        urls += other_peer_urls(self.config)
+        urls += self.config.other_peer_urls
         while True:
             for url in dict.fromkeys(urls):
                 members = await self._checked_members(url, record, history, reason)
