@@ -71,6 +71,8 @@ class Applier:
         self.is_quota_suspended = False
         """Whether the quota is ignored for now. `QuotaAlarm` sets this while the member replays old
         entries or reclaims space, because the backend's size may then be misleadingly large."""
+        self.excused_bytes = 0
+        """Space in the file that doesn't count against the quota. `QuotaReserve` sets this."""
         self._backend = store.backend
         self.is_near_quota = True
         self._on_compaction = on_compaction
@@ -151,7 +153,8 @@ class Applier:
         """Whether `cost` more bytes fit the backend quota; 0 bytes always do (spec/kv.md L4)."""
         if cost == 0 or self.quota_bytes < 0 or self.is_quota_suspended:
             return True
-        return self._backend.size_bytes + self._backend.pending_bytes + cost < self.quota_bytes
+        file_bytes = self._backend.size_bytes + self._backend.pending_bytes
+        return file_bytes - self.excused_bytes + cost < self.quota_bytes
 
     def _apply_within_quota(self, cost: int, apply: Callable[[], Result]) -> Result:
         """Apply a write of `cost` bytes, and check it against the backend quota.

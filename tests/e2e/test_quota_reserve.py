@@ -158,3 +158,26 @@ def test_loop_of_lease_grants_is_stopped(tmp_path: Path) -> None:
                 batch.grant_lease(3600)
         assert STOPPED in teams.members[0].http_get("/metrics")
         check_others_continue(teams, shop)
+
+
+@pytest.mark.parametrize("is_revoked", [True, False], ids=["revoked", "deleted"])
+def test_tombstones_of_a_stopped_users_small_keys_raise_no_alarm(
+    tmp_path: Path, is_revoked: bool
+) -> None:
+    quota_bytes = QUOTA_BYTES // 4
+    with shared_cluster(tmp_path, f"--quota-backend-bytes={quota_bytes}", size=3) as teams:
+        shop = teams.add("shop")
+        batch = teams.add("batch")
+        batch.grant_lease(3600, lease=7)
+        with refused():
+            for first in range(0, 200_000, 100):
+                keys = (f"/batch/jobs/{number:032}" for number in range(first, first + 100))
+                batch.txn(then=[Put(key, "", lease=7) for key in keys])
+        if is_revoked:
+            batch.revoke_lease(7)
+        else:
+            batch.delete("/batch/", prefix=True)
+        wait_until(lambda: shop.status().dbSize > 1.3 * quota_bytes, SECONDS_MAX, "the flush")
+        check_others_continue(teams, shop)
+        assert write_until_refused(teams.add("other"), "/other/a", 10_000) < 0.1 * quota_bytes
+        check_others_continue(teams, shop)

@@ -32,13 +32,15 @@ class Database:
         runtime: Any = SimpleNamespace(
             clock=self.clock, log=Logger((self.log,)), limits=WORK_LIMITS
         )
-        applier: Any = SimpleNamespace(
+        self.store = SimpleNamespace(backend=self.backend, revision=9, compact_revision=-1)
+        self.applier: Any = SimpleNamespace(
+            excused_bytes=0,
             quota_bytes=int(quota * PERCENT),
             auth=SimpleNamespace(store=self.auth),
             alarms=self.alarms,
-            store=SimpleNamespace(backend=self.backend),
+            store=self.store,
         )
-        self.reserve = QuotaReserve(runtime, applier, self.proposals)
+        self.reserve = QuotaReserve(runtime, self.applier, self.proposals)
 
     @property
     def used(self) -> float:
@@ -64,6 +66,11 @@ class Database:
         if is_allowed:
             self.apply(user, size)
         return is_allowed
+
+    def delete(self, size: float) -> None:
+        self.store.tombstone_bytes = round(size * PERCENT)
+        self.reserve.count_deletions()
+        self.set_used(self.used + size)
 
     def fill(self, user: str, size: float = 0.5) -> None:
         while self.used + size < 100 and self.write(user, size):
@@ -177,7 +184,7 @@ def test_file_that_grows_despite_free_pages_stops_the_loop() -> None:
     assert database.write("steady", 1)
 
 
-def test_alarm_releases_users_so_that_they_can_write_when_it_ends() -> None:
+def test_alarm_releases_light_users_so_that_they_can_write_when_it_ends() -> None:
     database = Database(10)
     database.write("patroni", 0.01)
     database.apply("admin", 89.985)
@@ -188,6 +195,64 @@ def test_alarm_releases_users_so_that_they_can_write_when_it_ends() -> None:
     database.backend.size_bytes = 20 * PERCENT
     database.alarms.has_nospace = False
     assert database.allows("patroni", 0.001)
+
+
+def test_alarm_keeps_a_loop_stopped() -> None:
+    database = Database(10)
+    database.fill("loop")
+    database.set_used(100)
+    database.alarms.has_nospace = True
+    database.wait(600)
+    assert list(database.reserve.stopped) == ["loop"]
+
+
+def test_growth_before_a_compaction_stops_no_user_after_it() -> None:
+    database = Database(10)
+    database.apply("admin", 87)
+    database.reserve.tick()
+    database.set_used(0.5)
+    database.reserve.tick()
+    assert all(database.write("honest", 0.5) for _ in range(20))
+
+
+def test_tombstones_after_a_stop_do_not_count_until_the_file_has_shrunk() -> None:
+    database = Database(10)
+    database.fill("loop")
+    database.wait(300)
+    assert not database.reserve.stopped
+    database.delete(25)
+    database.wait(10)
+    assert database.applier.excused_bytes == 25 * PERCENT
+    database.backend.size_bytes = 40 * PERCENT
+    database.set_used(40)
+    database.wait(10)
+    assert database.applier.excused_bytes == 0
+
+
+@pytest.mark.parametrize(("user", "excused"), [("import", 25), ("admin", 0)])
+def test_tombstones_of_a_recent_import_do_not_count(user: str, excused: int) -> None:
+    database = Database(10)
+    database.apply(user, 75)
+    database.delete(25)
+    assert database.applier.excused_bytes == excused * PERCENT
+
+
+def test_second_loop_is_stopped_while_tombstones_do_not_count() -> None:
+    database = Database(10)
+    database.fill("loop")
+    database.delete(25)
+    assert sum(database.write("second loop", 0.5) for _ in range(20)) < 10
+
+
+@pytest.mark.parametrize("had_stop", [False, True])
+def test_tombstones_of_ordinary_use_count(had_stop: bool) -> None:
+    database = Database(10)
+    if had_stop:
+        database.fill("loop")
+        database.wait(300)
+        database.store.compact_revision = database.store.revision
+    database.delete(5)
+    assert database.applier.excused_bytes == 0
 
 
 def test_disabling_authentication_releases_users() -> None:
