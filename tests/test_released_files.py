@@ -14,8 +14,8 @@ from kvserver import __version__
 from kvserver.admin.access.document import read_access_file
 from kvserver.admin.access.model import Directory as AccessDirectory
 from kvserver.admin.access.model import Permission
+from kvserver.admin.imports.key_files import read_entries
 from kvserver.admin.snapshot_files import backup_records
-from kvserver.admin.values.key_files import read_entries
 from kvserver.backup import (
     ChangeLog,
     Target,

@@ -10,7 +10,7 @@ from enum import IntFlag
 from console.domain.records import Key
 from console.domain.transfer.prefixes import neighbour
 from kvserver.admin.batches import Change, Leased
-from kvserver.admin.values.key_files import KeyFileEntry
+from kvserver.admin.imports.key_files import KeyFileEntry
 
 
 class BadPlan(ValueError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from kvserver.admin.imports import ends_in_name
+from kvserver.admin.imports.scope import ends_in_name
 
 SEPARATORS = (b"/", b":", b".")
 

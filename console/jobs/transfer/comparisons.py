@@ -39,9 +39,9 @@ from console.domain.transfer.differences import (
 from console.domain.transfer.prefixes import common_folder
 from console.jobs.transfer.plan import Expired, Plan, open_plan
 from kvserver.admin.history.changes import paired
-from kvserver.admin.imports import ImportScope, syntax_warning
-from kvserver.admin.split_check import ClusterKeys, check_splits
-from kvserver.admin.values.key_files import KeyFileEntry, key_digest, read_entries, read_items
+from kvserver.admin.imports.key_files import KeyFileEntry, key_digest, read_entries, read_items
+from kvserver.admin.imports.scope import ImportScope, syntax_warning
+from kvserver.admin.imports.split_check import ClusterKeys, check_splits
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 from kvserver.limits import REQUEST_BYTES_MAX
 

@@ -29,7 +29,7 @@ from console.jobs.transfer.plan import Expired, Plan, Row, open_plan
 from console.jobs.worker import Actor, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.admin import batches
-from kvserver.admin.values.key_files import KeyFileError
+from kvserver.admin.imports.key_files import KeyFileError
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.client.txn import Delete, Txn
 from kvserver.errors import TooManyOps

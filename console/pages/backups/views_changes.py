@@ -42,7 +42,7 @@ from console.web.errors import attempt, plain, sentence
 from console.web.key_urls import number_of, page_url, pairs_url
 from console.web.layout import page_context
 from console.web.long_work import without_limit
-from kvserver.admin.values.key_files import encode_entry
+from kvserver.admin.imports.key_files import encode_entry
 from kvserver.backup import CREATE, DELETE, FIRST_WRITE_REVISION, Entry, NotRestorable, Times
 from kvserver.errors import BackupError
 

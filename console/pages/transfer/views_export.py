@@ -25,7 +25,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import bytes_of
-from kvserver.admin.values.key_files import (
+from kvserver.admin.imports.key_files import (
     FORMATS,
     encode_end,
     encode_entry,

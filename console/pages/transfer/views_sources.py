@@ -50,7 +50,7 @@ from console.web.key_urls import InvalidInput, key_url, number_of, page_url
 from console.web.layout import page_context
 from console.web.revision_field import look_up, time_of
 from console.web.uploads import receive_piece
-from kvserver.admin.values.key_files import KeyFileError, encode_entry, format_of_file
+from kvserver.admin.imports.key_files import KeyFileError, encode_entry, format_of_file
 from kvserver.backup import Moment, time_text
 from kvserver.client.key_ranges import after, one_key, prefix_range
 from kvserver.errors import BackupError

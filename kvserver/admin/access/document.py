@@ -19,9 +19,9 @@ from typing import IO, Any, NoReturn
 import yaml
 
 from kvserver.admin.access.model import KINDS, ROOT, Directory, Permission
-from kvserver.admin.values.key_files import NEEDS_ESCAPE, text_or_base64_field
-from kvserver.admin.values.key_mappings import YAML_NUMBER
-from kvserver.admin.values.key_syntax import KeyFileError, Text, yaml_mapping
+from kvserver.admin.imports.key_files import NEEDS_ESCAPE, text_or_base64_field
+from kvserver.admin.imports.key_mappings import YAML_NUMBER
+from kvserver.admin.imports.key_syntax import KeyFileError, Text, yaml_mapping
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_end, prefix_range
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 

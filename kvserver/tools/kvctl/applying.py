@@ -14,7 +14,7 @@ from typing import IO, Any
 import click
 from click.core import ParameterSource
 
-from kvserver.admin.values.key_syntax import KeyFileError
+from kvserver.admin.imports.key_syntax import KeyFileError
 from kvserver.tools.cli.arguments import (
     DURATION,
     EXIT_BAD_INPUT,

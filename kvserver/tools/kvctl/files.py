@@ -14,7 +14,7 @@ from typing import IO
 
 import click
 
-from kvserver.admin.values.key_files import (
+from kvserver.admin.imports.key_files import (
     FORMATS,
     encode_end,
     encode_entry,

@@ -11,7 +11,7 @@ import yaml
 
 from kvserver.admin.access.document import read_access_file, yaml_of
 from kvserver.admin.access.model import KINDS, Directory, Permission
-from kvserver.admin.values.key_syntax import KeyFileError
+from kvserver.admin.imports.key_syntax import KeyFileError
 from kvserver.client.key_ranges import prefix_end
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 

@@ -25,7 +25,7 @@ from console import encryption
 from console.cluster_api.client_pool import clients
 from console.jobs import runner
 from console.models import Account, AuditRow, Cluster, NotificationTarget
-from kvserver.admin.values.key_files import read_entries
+from kvserver.admin.imports.key_files import read_entries
 from kvserver.client import CallFailed, Client, ClientConfig
 from tests.console.support import previews
 from tests.console.support.accounts import browser_of, make_account

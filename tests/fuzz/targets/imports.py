@@ -13,9 +13,9 @@ from typing import Any
 
 import yaml
 
-from kvserver.admin.imports import ImportScope
-from kvserver.admin.values import key_files
-from kvserver.admin.values.key_files import FORMATS, KeyFileError
+from kvserver.admin.imports import key_files
+from kvserver.admin.imports.key_files import FORMATS, KeyFileError
+from kvserver.admin.imports.scope import ImportScope
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.tools.kvctl.imports.directory import Directory
 from tests.fuzz.choices import YAML_TEXTS, Choices

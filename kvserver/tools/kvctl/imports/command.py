@@ -14,15 +14,15 @@ from pathlib import Path
 import click
 
 from kvserver.admin.batches import Change, Leased, request_bytes, transactions
-from kvserver.admin.imports import ImportScope, syntax_warning
-from kvserver.admin.split_check import ClusterKeys, SurplusItems, check_splits
-from kvserver.admin.values.key_files import (
+from kvserver.admin.imports.key_files import (
     FORMATS,
     KeyFileEntry,
     KeyFileError,
     format_of_file,
     read_items,
 )
+from kvserver.admin.imports.scope import ImportScope, syntax_warning
+from kvserver.admin.imports.split_check import ClusterKeys, SurplusItems, check_splits
 from kvserver.client import Denied, Get
 from kvserver.client.key_ranges import KeyRange
 from kvserver.limits import REQUEST_BYTES_MAX

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvserver.admin.imports import ImportScope
-from kvserver.admin.values.key_files import KeyFileEntry, KeyFileError
+from kvserver.admin.imports.key_files import KeyFileEntry, KeyFileError
+from kvserver.admin.imports.scope import ImportScope
 from kvserver.admin.values.value_check import is_text
 
 ONE_LINE = re.compile(rb"([^\r\n]*+)(?:\r\n|\n|\r)")

@@ -16,8 +16,8 @@ from console.domain.records import Key
 from console.jobs.transfer.plan import directory
 from console.models import AuditRow, Job
 from console.pages.transfer import forms, views_preview
-from kvserver.admin.values import key_files
-from kvserver.admin.values.key_files import KeyFileError, encode_entry, read_entries
+from kvserver.admin.imports import key_files
+from kvserver.admin.imports.key_files import KeyFileError, encode_entry, read_entries
 from kvserver.admin.values.size_limit import TooLarge
 from tests.console.support.html_forms import form_with
 from tests.console.support.pages import counts, errors, fact, numbers, plain, states, text_of

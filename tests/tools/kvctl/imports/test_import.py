@@ -10,7 +10,12 @@ from pathlib import Path
 import pytest
 
 from kvserver.admin.batches import OPS_MAX
-from kvserver.admin.values.key_files import KeyFileError, encode_error, encode_partial, read_entries
+from kvserver.admin.imports.key_files import (
+    KeyFileError,
+    encode_error,
+    encode_partial,
+    read_entries,
+)
 from kvserver.client import Client
 from kvserver.proto import kv_pb2
 from kvserver.tools.kvctl import files

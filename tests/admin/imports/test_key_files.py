@@ -13,8 +13,8 @@ import yaml
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvserver.admin.values import key_syntax
-from kvserver.admin.values.key_files import (
+from kvserver.admin.imports import key_syntax
+from kvserver.admin.imports.key_files import (
     FORMATS,
     KeyFileError,
     encode_end,

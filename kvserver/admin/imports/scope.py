@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from kvserver.admin.deletion_guard import objection
-from kvserver.admin.values.key_files import KeyFileEntry, KeyFileError, KeyValue, key_digest
-from kvserver.admin.values.key_mappings import Split
+from kvserver.admin.imports.key_files import KeyFileEntry, KeyFileError, KeyValue, key_digest
+from kvserver.admin.imports.key_mappings import Split
 from kvserver.admin.values.value_check import is_text, problem_of
 
 K = TypeVar("K", bound=KeyValue)

@@ -14,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from kvserver.admin.values.key_syntax import NO_BREAK_SPACE, JsonNumber, KeyFileError, Unquoted
+from kvserver.admin.imports.key_syntax import NO_BREAK_SPACE, JsonNumber, KeyFileError, Unquoted
 
 Pairs = tuple[tuple[str, Any], ...]
 JSON_LITERAL = re.compile(r"true|false|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")

@@ -30,8 +30,8 @@ from typing import IO, Any, Protocol
 
 import yaml
 
-from kvserver.admin.values.key_mappings import YAML_NUMBER, Pairs, Split, flattened, json_text
-from kvserver.admin.values.key_syntax import (
+from kvserver.admin.imports.key_mappings import YAML_NUMBER, Pairs, Split, flattened, json_text
+from kvserver.admin.imports.key_syntax import (
     CONVERSION_ADVICE,
     SECOND_DOCUMENT,
     JsonNumber,
@@ -40,7 +40,7 @@ from kvserver.admin.values.key_syntax import (
     json_parts,
     yaml_parts,
 )
-from kvserver.admin.values.key_syntax import KeyFileError as KeyFileError
+from kvserver.admin.imports.key_syntax import KeyFileError as KeyFileError
 
 NEEDS_ESCAPE = re.compile(
     "[^\n\t -~\u00a0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]|[\u2028\u2029\ufeff]"

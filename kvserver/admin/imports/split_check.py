@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
-from kvserver.admin.imports import ImportScope, key_text
-from kvserver.admin.values.key_files import KeyFileError, KeyValue
-from kvserver.admin.values.key_mappings import item_digits
+from kvserver.admin.imports.key_files import KeyFileError, KeyValue
+from kvserver.admin.imports.key_mappings import item_digits
+from kvserver.admin.imports.scope import ImportScope, key_text
 from kvserver.admin.values.value_check import is_json
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
