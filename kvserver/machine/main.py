@@ -35,7 +35,13 @@ from kvserver.machine.system import System
 from kvserver.platform.clock import local
 from kvserver.platform.private_files import unwinding_on_signals
 from kvserver.storage.temporary import temporary_files_in
-from kvserver.tools.cli.arguments import CommandFailed, Settings, prepare_process, run
+from kvserver.tools.cli.arguments import (
+    CommandFailed,
+    Settings,
+    prepare_process,
+    refuse_surplus,
+    run,
+)
 from kvserver.tools.kvctl.backup import moment_options, refuse_empty
 from kvserver.tools.kvctl.connection import failure_text
 
@@ -74,6 +80,12 @@ class MachineSettings(Settings):
 
 class MachineCommand(click.Command):
     """A command whose function gets the `Machine` as its first argument."""
+
+    allow_extra_args = True  # `parse_args` refuses them
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        refuse_surplus(ctx, super().parse_args(ctx, args))
+        return []
 
     def invoke(self, ctx: click.Context) -> None:
         """Run the command. Raises `CommandFailed` if the system is unsuitable, for example without

@@ -148,7 +148,7 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
         ("backup run new", "run `kvctl backup init` with the same URL first"),
         ("backup init backup", "backup is already initialized"),
         ("backup init file", "can't read file: not a directory"),
-        ("backup init", "backup init needs one URL or directory"),
+        ("backup init", "missing <url>"),
         ("backup run new --snapshot-every=0", "--snapshot-every must be at least 1s"),
         ("backup run new --listen-metrics=80", "--listen-metrics needs HOST:PORT"),
         (

@@ -7,6 +7,7 @@ The classes extend Click, with these differences:
 - `-w=json` means `-w json`, and integers may be written as in Go: `0x10`, `1_000`
 - a *switch* (boolean option) takes an optional value: `--prefix`, `--prefix=true`, `--prefix=false`
 - a command may be abbreviated to a unique prefix: `mem li` means `member list`
+- a surplus argument is an error, also where etcdctl ignores it
 - errors have the text and the exit code of etcd's tools
 """
 
@@ -19,6 +20,7 @@ import signal
 import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, NoReturn, TypeVar
 
 import click
@@ -47,6 +49,11 @@ EXIT_BAD_ARGUMENTS = 128
 SHELLS = ("bash", "zsh", "fish")
 TRUE = ("1", "t", "T", "true", "TRUE", "True")
 FALSE = ("0", "f", "F", "false", "FALSE", "False")
+ADDRESS = re.compile(
+    r"""(?:https?|unixs?)://[^@\s]+ | localhost | \d+(?:\.\d+){3}
+      | (?!\d+:) [][\w.,:-]* :\d+   # one or more of host:port, but not a time such as 12:30""",
+    re.VERBOSE | re.IGNORECASE,
+)
 
 
 class CommandFailed(Exception):
@@ -64,10 +71,27 @@ def bad_arguments(message: str) -> NoReturn:
     raise CommandFailed(message, EXIT_BAD_ARGUMENTS)
 
 
-def expect_count(arguments: Sequence[str], count: int, message: str) -> None:
-    """Raise `CommandFailed` with `message` unless there are exactly `count` arguments."""
-    if len(arguments) != count:
-        bad_arguments(message)
+def refuse_surplus(ctx: click.Context, surplus: Sequence[str], message: str = "") -> None:
+    """Raise `CommandFailed` if there are `surplus` arguments, which the command wouldn't use.
+
+    The error repeats only those that are addresses, because another one may be a password."""
+    if not surplus or ctx.resilient_parsing:
+        return
+    message = message or "too many arguments"
+    options = _options_by_name(ctx.command, ctx)
+    option = next((name for name in ("--peer-urls", "--endpoints") if name in options), "")
+    addresses = [word for word in surplus if ADDRESS.fullmatch(word)]
+    if option and addresses:
+        message += f", did you mean {option}={','.join(addresses)}"
+    bad_arguments(f"{message}\n{_usage_hint(ctx)}")
+
+
+def _usage_hint(ctx: click.Context) -> str:
+    declared = [part for param in ctx.command.params for part in param.get_usage_pieces(ctx)]
+    if not declared:
+        return f"Hint: `{ctx.command_path}` takes only options; --help lists them."
+    usage = " ".join([ctx.command_path, *declared])
+    return f"Hint: Use `{usage}`, with quotes around an argument that contains spaces."
 
 
 def os_reason(error: OSError) -> str:
@@ -225,13 +249,25 @@ class WithGlobalOptions(click.Command):
 
 
 class Command(WithGlobalOptions):
-    """A command whose callback gets all positional arguments as one tuple, and validates them.
+    """A command that declares its positional arguments. Its callback gets them as one tuple.
 
-    `arguments` is their description in the usage line, such as `<key> [<value>]`. Pass `" "` to
-    accept arguments without describing them."""
+    `arguments` is the text for the usage line, such as `<key> [<value>]`, and also sets how many
+    are accepted: each word is one argument, brackets make it optional, and `...` repeats it. A
+    program after `[--` is passed to the callback as `program`.
+
+    Where etcdctl has its own error, `count_error` is the text for too few or too many arguments,
+    and `missing_error` the text only for too few."""
+
+    allow_extra_args = True  # `parse_args` refuses them
 
     def __init__(
-        self, name: str, *, arguments: str = "", has_program: bool = False, **settings: Any
+        self,
+        name: str,
+        *,
+        arguments: str = "",
+        count_error: str = "",
+        missing_error: str = "",
+        **settings: Any,
     ) -> None:
         super().__init__(name, **settings)
         if arguments:
@@ -242,8 +278,12 @@ class Command(WithGlobalOptions):
         for parameter in self.params:
             if parameter.type is click.STRING:
                 parameter.type = TEXT
-        self.has_program = has_program
-        """Whether a program to run may follow `--`. The command's callback gets it as `program`."""
+        declared, dashes, _ = arguments.partition("[--")
+        self.has_program = bool(dashes)
+        self.required = list(takewhile(lambda word: word[0] != "[", declared.split()))
+        self.count_max = sys.maxsize if "..." in declared else len(declared.split())
+        self.count_error = count_error
+        self.missing_error = missing_error or count_error
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         words, after_dashes = _normalize(_options_by_name(self, ctx), args)
@@ -253,7 +293,11 @@ class Command(WithGlobalOptions):
             words += ["--", *after_dashes]
         rest = super().parse_args(ctx, words)
         _refuse_ignored_format(ctx)
-        return rest
+        given = ctx.params.get("arguments") or rest
+        refuse_surplus(ctx, given[self.count_max :], self.count_error)
+        if (missing := self.required[len(given) :]) and not ctx.resilient_parsing:
+            bad_arguments(self.missing_error or f"missing {' '.join(missing)}\n{_usage_hint(ctx)}")
+        return []
 
 
 def _refuse_ignored_format(ctx: click.Context) -> None:
@@ -319,9 +363,9 @@ class Group(WithGlobalOptions, click.Group):
         raise click.UsageError(message, ctx)
 
 
-@click.command("version", cls=Command, arguments=" ", help="Print the version.")
+@click.command("version", cls=Command, help="Print the version.")
 @click.pass_context
-def version_command(ctx: click.Context, /, arguments: tuple[str, ...]) -> None:
+def version_command(ctx: click.Context, /) -> None:
     print(f"{ctx.find_root().info_name} version: {KEYDECK_VERSION}")
     print(f"API version: {'.'.join(SERVER_VERSION.split('.')[:2])}")
 
@@ -330,8 +374,6 @@ def completion_command(group: click.Group) -> Command:
     """Return the `completion` command, which prints a shell completion script for `group`."""
 
     def print_script(arguments: tuple[str, ...]) -> None:
-        if len(arguments) != 1:
-            raise click.UsageError(f"accepts 1 arg(s), received {len(arguments)}")
         shell = get_completion_class(arguments[0]) if arguments[0] in SHELLS else None
         if shell is None:
             raise click.UsageError(
@@ -349,12 +391,12 @@ def completion_command(group: click.Group) -> Command:
     )
 
 
-@click.command("help", cls=Command, arguments="[<command>]", help="Print help for a command.")
+@click.command("help", cls=Command, arguments="[<command>...]", help="Print help for a command.")
 def help_command(arguments: tuple[str, ...]) -> None:
     context = click.get_current_context().find_root()
     for name in arguments:
         if not isinstance(context.command, Group):
-            break
+            raise click.UsageError(f'unknown command "{name}" for "{context.command_path}"')
         _, command, _ = context.command.resolve_command(context, [name])
         assert command is not None
         context = click.Context(command, parent=context, info_name=command.name)

@@ -118,8 +118,6 @@ def print_objects(
     """Print what `kubectl get` would print, from the keys that `read` returns. Raises
     `CommandFailed` for invalid arguments. It also does if an object is missing or unreadable, but
     only after it has printed the others."""
-    if not arguments:
-        bad_arguments("get needs a type of resource, such as pods")
     resource_type, *names = arguments
     if "/" in resource_type:
         resource_type, _, name = resource_type.partition("/")

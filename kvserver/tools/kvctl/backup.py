@@ -32,7 +32,6 @@ from kvserver.tools.cli.arguments import (
     ParsedType,
     Switch,
     bad_arguments,
-    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import Output
@@ -201,7 +200,6 @@ def keys_in_backup(
 def init(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     from kvserver.backup import init_backup, open_target
 
-    expect_count(arguments, 1, "backup init needs one URL or directory")
     target = open_target(arguments[0])
     # This fails, so that `init && run` can't become a start script, which would begin a new backup
     # whenever the disk isn't mounted.
@@ -243,7 +241,6 @@ def run(
     from kvserver.backup import Policy, Retention, Runner, Source, open_target
     from kvserver.platform.memory import return_freed_memory
 
-    expect_count(arguments, 1, "backup run needs one URL or directory")
     if snapshot_every < 1 or keep < 0:
         bad_arguments("--snapshot-every must be at least 1s, and --keep can't be negative")
     target = open_target(arguments[0])
@@ -308,7 +305,6 @@ def _serve_metrics(runner: Runner, address: str) -> None:
 def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     from kvserver.backup import describe_timeline, listed_problems, open_target, read_catalog
 
-    expect_count(arguments, 1, "backup list needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
     age = SystemClock().wall() - catalog.newest().end
     rows = _distinct_rows(catalog)
@@ -440,7 +436,6 @@ def verify(
     )
     from kvserver.backup import verify as verify_moment
 
-    expect_count(arguments, 1, "backup verify needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
     end = catalog.newest().end
     age = SystemClock().wall() - end
@@ -483,7 +478,6 @@ def download(
 ) -> None:
     from kvserver.backup import write_snapshot
 
-    expect_count(arguments, 2, "backup download needs a URL or directory, and a file")
     url, path = arguments
     moment = find_moment(url, at, rev, timeline)
     try:
@@ -505,7 +499,7 @@ def download(
 def delete(settings: CtlSettings, arguments: tuple[str, ...], yes: bool) -> None:
     from kvserver.backup import check_deletable, delete_timeline, open_target, read_catalog
 
-    if len(arguments) != 2 or not arguments[1].isdecimal():
+    if not arguments[1].isdecimal():
         bad_arguments("backup delete needs a URL or directory, and the number of a timeline")
     catalog = read_catalog(open_target(arguments[0]))
     timeline = int(arguments[1])

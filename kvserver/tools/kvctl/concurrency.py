@@ -50,7 +50,8 @@ def _on_signal(function: Callable[[], object]) -> None:
 
 @ctl_command(
     "lock",
-    arguments="<name> [<program> <argument>…]",
+    arguments="<name> [<program> <argument>...]",
+    missing_error="lock takes a lock name argument and an optional command to execute",
     help="Hold a lock while a program runs, or until interrupted. The program finds the lock's key "
     "in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV.",
 )
@@ -61,8 +62,6 @@ def _on_signal(function: Callable[[], object]) -> None:
     help="seconds until the lock expires if it isn't renewed (default 10)",
 )
 def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
-    if not arguments:
-        bad_arguments("lock takes a lock name argument and an optional command to execute")
     name, *program = arguments
     hold_lock(
         Connection(settings, warns_if_unreachable=True),
@@ -129,8 +128,6 @@ REGISTRIES = "Service registries with keys of the form NAME/LEASE look the same.
     + REGISTRIES,
 )
 def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) > 1:
-        bad_arguments("locks takes one prefix at most")
     connection = Connection(settings, warns_if_unreachable=True)
     prefix = os.fsencode(arguments[0]) if arguments else b""
     try:
@@ -185,12 +182,11 @@ def _print_holder(connection: Connection, response: rpc_pb2.RangeResponse) -> No
 @ctl_command(
     "elect",
     arguments="<election> [<proposal>]",
+    count_error="elect takes one election name argument and an optional proposal argument",
     help="Win an election and remain its leader until interrupted, or print its leaders.",
 )
 @Switch.option("--listen", "-l", help="print each leader")
 def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> None:
-    if not 1 <= len(arguments) <= 2:
-        bad_arguments("elect takes one election name argument and an optional proposal argument")
     if len(arguments) == 1 and not listen:
         bad_arguments("no proposal argument but -l not set")
     if len(arguments) == 2 and listen:

@@ -19,7 +19,7 @@ from kvserver.admin.kubernetes_objects.compression import FRAME_MAGIC
 from kvserver.admin.kubernetes_objects.objects import ENCRYPTED, MAGIC
 from kvserver.admin.values.value_check import apparent_format, check, format_of, is_text
 from kvserver.platform.private_files import create_private
-from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
+from kvserver.tools.cli.arguments import CommandFailed, os_reason
 from kvserver.tools.cli.terminal import escaped
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, call_errors, ctl_command
 from kvserver.tools.kvctl.machine_defaults import caller_environment
@@ -32,7 +32,6 @@ from kvserver.tools.kvctl.machine_defaults import caller_environment
     "meanwhile, and if JSON, YAML or TOML is still valid.",
 )
 def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "edit needs one key")
     key = os.fsencode(arguments[0])
     connection = Connection(settings)
     current = connection.client.get(key)

@@ -30,7 +30,6 @@ from kvserver.tools.cli.arguments import (
     UNSIGNED,
     CommandFailed,
     bad_arguments,
-    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import write_lines
@@ -55,8 +54,6 @@ from kvserver.tools.kvctl.ranges import (
     "--separator", default="/", help="the separator between the levels of a key (default /)"
 )
 def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separator: str) -> None:
-    if len(arguments) > 1:
-        bad_arguments("tree takes at most one prefix")
     if not separator:
         bad_arguments("--separator can't be empty")
     prefix = os.fsencode(arguments[0]) if arguments else b""
@@ -115,6 +112,7 @@ class Folder:
 @ctl_command(
     "export",
     arguments="<prefix>",
+    missing_error="export needs one prefix; use '' for all keys",
     help="Write the keys with a prefix as text, which `kvctl import` and the console read.",
 )
 @click.option(
@@ -138,7 +136,6 @@ def export(
     timeline: int,
     output: str,
 ) -> None:
-    expect_count(arguments, 1, "export needs one prefix; use '' for all keys")
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, timeline)
     file_format = file_format or format_of_file(output)

@@ -18,7 +18,7 @@ PICTURE = re.compile(r"^!\[.*\]\(.*\)$\n*", re.MULTILINE)
 @click.command(
     "guide",
     cls=Command,
-    arguments="[<topic> [<section>]]",
+    arguments="[<topic> [<section>...]]",
     help="Print a guide, or list the topics. A section is named like its heading, with hyphens. "
     "The topics alerts.yaml and dashboard.json are files for Prometheus and Grafana.",
 )
@@ -30,6 +30,8 @@ def guide(arguments: tuple[str, ...]) -> None:
             print(f"{topic:{width}}  {guides.sections(path)[0].title}")
         return
     if arguments[0] in guides.FILES:
+        if len(arguments) > 1:
+            bad_arguments(f"{arguments[0]} is a file, and has no sections")
         print((guides.FILES_DIRECTORY / arguments[0]).read_text(encoding="utf-8"), end="")
         return
     sections = guides.sections(_look_up_choice("topic", arguments[0], topics))

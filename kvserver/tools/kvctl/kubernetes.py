@@ -7,7 +7,6 @@ from typing import Any
 
 from kvserver.admin.kubernetes_objects.resources import ETCD_PREFIX
 from kvserver.proto import kv_pb2
-from kvserver.tools.cli.arguments import bad_arguments
 from kvserver.tools.cli.kubernetes import (
     decode_command,
     encode_command,
@@ -44,8 +43,6 @@ def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) ->
     help="Print how many objects there are of each kind, and their sizes.",
 )
 def analyze(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) > 1:
-        bad_arguments("analyze takes at most one prefix")
     prefix = arguments[0] if arguments else f"{ETCD_PREFIX}/"
     print_sizes(all_keys(Connection(settings), prefix.encode()))
 

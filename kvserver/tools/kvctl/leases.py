@@ -14,7 +14,6 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
-    expect_count,
 )
 from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields, lease_text
 from kvserver.tools.cli.output import json_fields
@@ -26,17 +25,20 @@ FIRST_RENEWAL_SECONDS_MAX = 86400.0
 """How long `keep-alive` retries its first request, when it doesn't know the lease's TTL yet."""
 
 
-def _lease_argument(arguments: tuple[str, ...], error: str) -> int:
-    expect_count(arguments, 1, error)
-    return parse_id(arguments[0], "bad lease ID arg ({}), expecting ID in Hex", is_signed=True)
+def _lease_id(text: str) -> int:
+    return parse_id(text, "bad lease ID arg ({}), expecting ID in Hex", is_signed=True)
 
 
 lease = CtlGroup("lease", help="Grant, renew, list and revoke leases.")
 
 
-@lease.command("grant", arguments="<ttl>", help="Create a lease that ends after TTL seconds.")
+@lease.command(
+    "grant",
+    arguments="<ttl>",
+    count_error="lease grant command needs TTL argument",
+    help="Create a lease that ends after TTL seconds.",
+)
 def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "lease grant command needs TTL argument")
     [text] = arguments
     if not re.fullmatch(r"[+-]?\d+", text):
         bad_arguments(f'bad TTL (strconv.ParseInt: parsing "{text}": invalid syntax)')
@@ -51,9 +53,14 @@ def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
 
 
-@lease.command("revoke", arguments="<leaseID>", help="End a lease and delete its keys.")
+@lease.command(
+    "revoke",
+    arguments="<leaseID>",
+    count_error="lease revoke command needs 1 argument",
+    help="End a lease and delete its keys.",
+)
 def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    lease_id = _lease_argument(arguments, "lease revoke command needs 1 argument")
+    lease_id = _lease_id(arguments[0])
     connection = Connection(settings)
     with call_errors(text="failed to revoke lease ({})"):
         response = connection.client.revoke_lease(lease_id)
@@ -64,10 +71,15 @@ def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
 
 
-@lease.command("timetolive", arguments="<leaseID>", help="Print the remaining time of a lease.")
+@lease.command(
+    "timetolive",
+    arguments="<leaseID>",
+    count_error="lease timetolive command needs lease ID as argument",
+    help="Print the remaining time of a lease.",
+)
 @Switch.option("--keys", help="also print the keys attached to the lease")
 def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) -> None:
-    lease_id = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
+    lease_id = _lease_id(arguments[0])
     connection = Connection(settings)
     with call_errors(EXIT_BAD_CONNECTION):
         response = connection.client.get_lease(lease_id, keys=keys)
@@ -101,8 +113,8 @@ def _time_to_live_line(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: b
     return text
 
 
-@lease.command("list", arguments=" ", help="Print the IDs of all leases.")
-def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+@lease.command("list", help="Print the IDs of all leases.")
+def list_leases(settings: CtlSettings) -> None:
     connection = Connection(settings)
     with call_errors(EXIT_BAD_CONNECTION):
         response = connection.client.list_leases()
@@ -116,10 +128,15 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
 
 
-@lease.command("keep-alive", arguments="<leaseID>", help="Renew a lease until interrupted.")
+@lease.command(
+    "keep-alive",
+    arguments="<leaseID>",
+    count_error="lease keep-alive command needs lease ID as argument",
+    help="Renew a lease until interrupted.",
+)
 @Switch.option("--once", help="renew the lease once and exit")
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
-    lease_id = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
+    lease_id = _lease_id(arguments[0])
     connection = Connection(settings, warns_if_unreachable=not once)
     deadline = monotonic() + FIRST_RENEWAL_SECONDS_MAX
     while True:

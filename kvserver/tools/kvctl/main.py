@@ -125,10 +125,8 @@ kvctl = RootGroup(
 )
 
 
-@click.command(
-    "options", cls=Command, arguments=" ", help="Print the options that all commands accept."
-)
-def options(arguments: tuple[str, ...]) -> None:
+@click.command("options", cls=Command, help="Print the options that all commands accept.")
+def options() -> None:
     formatter = click.HelpFormatter(max_width=100)
     formatter.write_text(
         "Every command accepts these options. The variable ETCDCTL_ENDPOINTS sets --endpoints, "

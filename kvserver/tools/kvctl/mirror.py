@@ -21,7 +21,7 @@ from kvserver.client.resumable_watch import Events, Gap, ResumableWatch
 from kvserver.client.waiting import SECONDS_MAX
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
@@ -36,6 +36,7 @@ PRINT_COUNT_INTERVAL_SECONDS = 30.0
 @ctl_command(
     "make-mirror",
     arguments="<destination>",
+    count_error="make-mirror takes one destination argument",
     help="Copy the keys to another cluster, and then keep copying their changes.",
 )
 @click.option("--prefix", default="", help="copy only keys with this prefix")
@@ -79,7 +80,6 @@ def make_mirror(
     max_txn_ops: int,
     **destination: Any,
 ) -> None:
-    expect_count(arguments, 1, "make-mirror takes one destination argument")
     if no_dest_prefix and dest_prefix:
         bad_arguments(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one"

@@ -50,8 +50,8 @@ END_VARIABLE = "ETCDCTL_WATCH_RANGE_END"
 
 @ctl_command(
     "watch",
-    arguments="[<key> [<range_end>]] [-- <program> <argument>…]",
-    has_program=True,
+    arguments="[<key> [<range_end>]] [-- <program> <argument>...]",
+    count_error=BAD_ARGUMENT_COUNT,
     help="Print changes as they happen. A program after `--` runs for each event; the variables "
     "ETCD_WATCH_EVENT_TYPE, _KEY, _VALUE and _REVISION describe it.",
 )
@@ -77,6 +77,8 @@ def watch(
     settings.command_timeout = SECONDS_MAX
     environment_range = _range_of_environment()
     if interactive:
+        if arguments or program:
+            bad_arguments("with --interactive, give the key and the program in a `watch` line")
         _run_interactively(Connection(settings, warns_if_unreachable=True), environment_range)
     if arguments and environment_range:
         bad_arguments(f"{BAD_ARGUMENT_COUNT} (found conflicting environment key)")
@@ -115,7 +117,7 @@ def _run_interactively(connection: Connection, environment_range: Sequence[str])
         words = split_words(line)
         if not words:
             print(f"Invalid command: {line} (watch and progress supported)", file=sys.stderr)
-        elif words[0] == "progress":
+        elif words == ["progress"]:
             for printer in printers:
                 printer.request_progress()
         elif words[0] != "watch":

@@ -18,13 +18,12 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
-    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted, unquoted
 from kvserver.tools.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
-from kvserver.tools.kvutl.options import path_argument, utl_command
+from kvserver.tools.kvutl.options import utl_command
 from kvserver.tools.kvutl.owner import refuse_unsafe_links
 
 FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
@@ -40,14 +39,13 @@ def format_bytes(data: bytes, form: str) -> bytes:
 
 @utl_command("buckets", arguments="<data-dir|file>", help="Print the buckets.")
 def buckets(arguments: tuple[str, ...]) -> None:
-    with open_database(path_argument(arguments, "buckets")) as database:
+    with open_database(arguments[0]) as database:
         write_lines(database.buckets())
 
 
 @utl_command("keys", arguments="<data-dir|file> <bucket>", help="Print the keys of a bucket.")
 @click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
 def keys(arguments: tuple[str, ...], form: str) -> None:
-    expect_count(arguments, 2, "keys needs a database and a bucket")
     path, bucket = arguments
     with open_database(path) as database:
         for pairs in database.items(bucket):
@@ -64,7 +62,6 @@ def keys(arguments: tuple[str, ...], form: str) -> None:
 )
 @click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
 def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
-    expect_count(arguments, 3, "get needs a database, a bucket and a key")
     path, bucket, name = arguments
     try:
         key = bytes.fromhex(name) if parse_format == "hex" else unquoted(f'"{name}"')
@@ -83,7 +80,7 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
     help="Print the sizes of all buckets.",
 )
 def stats(arguments: tuple[str, ...]) -> None:
-    with open_database(path_argument(arguments, "stats")) as database:
+    with open_database(arguments[0]) as database:
         rows = []
         entries = 0
         pages = 0
@@ -109,7 +106,7 @@ def stats(arguments: tuple[str, ...]) -> None:
 @click.option("--output", "-o", required=True, help="the file to write, which must not exist yet")
 @Switch.option("--no-sync", help="don't wait until the copy is on the disk")
 def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
-    path = database_path(path_argument(arguments, "compact"))
+    path = database_path(arguments[0])
     if os.path.lexists(output):
         raise CommandFailed(f"{output} exists already: choose another output path")
     refuse_unsafe_links(output)

@@ -62,7 +62,7 @@ from kvserver.tools.kvutl.database import (
     open_database,
     refuse_wrong_wal_dir,
 )
-from kvserver.tools.kvutl.options import path_argument, utl_command
+from kvserver.tools.kvutl.options import utl_command
 
 PROBLEMS_MAX = 20
 SELF_REPAIR = Remedy(
@@ -77,7 +77,7 @@ SELF_REPAIR = Remedy(
 )
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 def check(arguments: tuple[str, ...], wal_dir: str) -> None:
-    path = path_argument(arguments, "check")
+    [path] = arguments
     problems: list[str] = []
     for problem in _problems(path, wal_dir):
         problems.append(problem)

@@ -51,7 +51,6 @@ from kvserver.tools.cli.arguments import (
     Group,
     Switch,
     bad_arguments,
-    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.output import write_lines
@@ -68,14 +67,9 @@ from kvserver.wire.wal_frame import RecordType
 dump_db = Group("dump-db", help="Print the content of a database, bucket by bucket.")
 
 
-def _expect_arguments(arguments: tuple[str, ...], count: int, usage: str) -> tuple[str, ...]:
-    expect_count(arguments, count, f"Must provide at least {count} arguments ({usage})")
-    return arguments
-
-
 @dump_db.command("list-bucket", arguments="<data-dir|file>", help="Print the names of all buckets.")
 def list_bucket(arguments: tuple[str, ...]) -> None:
-    [path] = _expect_arguments(arguments, 1, "<data-dir|file>")
+    [path] = arguments
     with open_database(path) as database:
         write_lines(database.buckets())
 
@@ -88,7 +82,7 @@ def list_bucket(arguments: tuple[str, ...]) -> None:
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of records")
 @Switch.option("--decode", help="decode the records instead of printing their bytes")
 def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None:
-    path, bucket = _expect_arguments(arguments, 2, "<data-dir|file> <bucket>")
+    path, bucket = arguments
     with open_database(path) as database:
         pairs = islice(database.newest_first(bucket), limit or None)
         show = DECODERS.get(bucket, _format_raw) if decode else _format_raw
@@ -97,12 +91,12 @@ def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None
 
 @dump_db.command(
     "scan-keys",
-    arguments="<data-dir|file> <start revision>",
+    arguments="<data-dir|file> <start-revision>",
     help="Print the records of the keys from a revision on. Unlike etcd's tool it doesn't read "
     "pages that are no longer used.",
 )
 def scan_keys(arguments: tuple[str, ...]) -> None:
-    path, start = _expect_arguments(arguments, 2, "<data-dir|file> <start revision>")
+    path, start = arguments
     if not start.isdecimal():
         raise CommandFailed(f"strconv.ParseInt: parsing {quoted(start)}: invalid syntax")
     with open_database(path) as database:
@@ -116,7 +110,7 @@ def scan_keys(arguments: tuple[str, ...]) -> None:
 def hash_database(arguments: tuple[str, ...]) -> None:
     """Print the CRC-32C of all bucket names, keys and values, except for the applied Raft position
     and the storage version."""
-    [path] = _expect_arguments(arguments, 1, "<data-dir|file>")
+    [path] = arguments
     with open_database(path) as database:
         print(f"db path: {database.path}\nHash: {database_hash(database)}")
 
@@ -244,7 +238,7 @@ def dump_logs(
     stream_decoder: str,
     raw: bool,
 ) -> None:
-    [path] = _expect_arguments(arguments, 1, "<data-dir>")
+    [path] = arguments
     types = entry_type.split(",")
     for name in types:
         if name not in ENTRY_TYPES:

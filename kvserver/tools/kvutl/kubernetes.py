@@ -38,7 +38,6 @@ from kvserver.tools.cli.printing import aligned, human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.maintenance import check_revision, hash_history
-from kvserver.tools.kvutl.options import path_argument
 
 FILE = "<data-dir|file>"
 REVISION = click.option(
@@ -91,8 +90,6 @@ class FileKeys:
 @get_command_options
 @REVISION
 def get(arguments: tuple[str, ...], revision: int, **options: Any) -> None:
-    if not arguments:
-        bad_arguments("get needs a file and a type of resource, such as pods")
     with open_database(arguments[0]) as database:
         print_objects(FileKeys(database, revision).read, arguments[1:], **options)
 
@@ -122,7 +119,7 @@ def extract(
     raw: bool,
     form: str,
 ) -> None:
-    path = path_argument(arguments, "extract")
+    [path] = arguments
     if bool(key) == bool(keys_by_prefix):
         bad_arguments("extract needs either --key or --keys-by-prefix")
     name = key.encode()
@@ -160,8 +157,6 @@ def extract(
 )
 @REVISION
 def analyze(arguments: tuple[str, ...], revision: int) -> None:
-    if not 1 <= len(arguments) <= 2:
-        bad_arguments("analyze needs a file, and optionally a prefix")
     path = arguments[0]
     prefix = arguments[1] if len(arguments) > 1 else f"{ETCD_PREFIX}/"
     with open_database(path) as database:
@@ -177,7 +172,7 @@ def analyze(arguments: tuple[str, ...], revision: int) -> None:
 )
 @REVISION
 def checksum(arguments: tuple[str, ...], revision: int) -> None:
-    with open_database(path_argument(arguments, "checksum")) as database:
+    with open_database(arguments[0]) as database:
         result = hash_history(database, revision)
     print(f"checksum: {result.hash}")
     print(f"compact-revision: {result.compact_revision}")

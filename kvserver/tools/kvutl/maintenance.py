@@ -34,7 +34,7 @@ from kvserver.tools.cli.arguments import INTEGER, CommandFailed
 from kvserver.tools.cli.output import Output
 from kvserver.tools.kvutl.buckets import write_compact_copy
 from kvserver.tools.kvutl.database import Database, open_database
-from kvserver.tools.kvutl.options import UtlSettings, path_argument, utl_command
+from kvserver.tools.kvutl.options import UtlSettings, utl_command
 from kvserver.tools.kvutl.owner import refuse_unsafe_links, writing_as_owner
 from kvserver.wire.key_value import decode_kv
 
@@ -70,13 +70,12 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
 
 @utl_command(
     "defrag",
-    arguments=" ",
     help="Give the free space of a stopped member's database back to the file system. For a "
     "running member, use `kvctl defrag`.",
 )
 @click.option("--data-dir", required=True, help="the member's data directory")
 @click.pass_obj
-def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> None:
+def defrag(settings: UtlSettings, data_dir: str) -> None:
     fs = RealFileSystem()
     layout = DataDir.at(data_dir)
     with (
@@ -99,7 +98,7 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
 @click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
 @click.pass_obj
 def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
-    path = path_argument(arguments, "hashkv")
+    [path] = arguments
     with open_database(path) as database:
         result = hash_history(database, rev)
     row = (str(result.hash), str(result.revision), str(result.compact_revision))
@@ -202,7 +201,6 @@ class LiveRecordFilter:
 
 @utl_command(
     "migrate",
-    arguments=" ",
     help="Convert a stopped member's data directory to etcd's or Keydeck's format. The member "
     "keeps its identity and its data.",
 )
@@ -233,7 +231,6 @@ class LiveRecordFilter:
 @click.pass_obj
 def migrate(
     settings: UtlSettings,
-    arguments: tuple[str, ...],
     program: str,
     data_dir: str,
     wal_dir: str,

@@ -6,7 +6,7 @@ from functools import partial
 
 import click
 
-from kvserver.tools.cli.arguments import DURATION, Command, GlobalOption, expect_count
+from kvserver.tools.cli.arguments import DURATION, Command, GlobalOption
 from kvserver.tools.cli.output import FORMATS
 from kvserver.tools.kvctl.connection import CtlSettings
 
@@ -31,8 +31,3 @@ class UtlSettings(CtlSettings):
 
     timeout: float
     """How many seconds to wait for a running member to stop; 0 waits forever."""
-
-
-def path_argument(arguments: tuple[str, ...], command: str) -> str:
-    expect_count(arguments, 1, f"{command} requires exactly one argument")
-    return arguments[0]

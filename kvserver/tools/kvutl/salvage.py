@@ -47,7 +47,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
 from kvserver.tools.kvutl.intact_log import IntactLog, read_intact_log
-from kvserver.tools.kvutl.options import path_argument, utl_command
+from kvserver.tools.kvutl.options import utl_command
 from kvserver.tools.kvutl.owner import restore_as_owner
 from kvserver.tools.kvutl.salvage_auth import (
     MAYBE_ENABLED,
@@ -107,7 +107,7 @@ class DatabaseCopy(NamedTuple):
 def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, urls: str) -> None:
     fs = RealFileSystem()
     target = DataDir.at(output)
-    source = data_directory(path_argument(arguments, "salvage"), wal_dir)
+    source = data_directory(arguments[0], wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, random_token(), urls)
     _check_directories(fs, source, target)

@@ -37,7 +37,7 @@ from kvserver.tools.kvctl.connection import CtlCommand
 from kvserver.tools.kvctl.machine_defaults import has_machine_defaults
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database, refuse_compressed
-from kvserver.tools.kvutl.options import UtlSettings, path_argument
+from kvserver.tools.kvutl.options import UtlSettings
 from kvserver.tools.kvutl.owner import refuse_unsafe_links, restore_as_owner
 
 BUMP_MAX = 2**62
@@ -50,7 +50,13 @@ GROWTH_BYTES_MAX = 4_000_000
 snapshot = Group("snapshot", help="Save, check and restore backups.")
 
 
-@snapshot.command("save", cls=CtlCommand, arguments="<filename>", help=save.help)
+@snapshot.command(
+    "save",
+    cls=CtlCommand,
+    arguments="<filename>",
+    count_error="snapshot save expects one argument <filename>",
+    help=save.help,
+)
 @allow_outdated_option
 def check_and_save(settings: UtlSettings, arguments: tuple[str, ...], allow_outdated: bool) -> None:
     if has_machine_defaults() and not ("endpoints" in settings.given or settings.discovery_srv):
@@ -65,11 +71,14 @@ def check_and_save(settings: UtlSettings, arguments: tuple[str, ...], allow_outd
 
 
 @snapshot.command(
-    "status", arguments="<file>", help="Print hash, revision, keys and size of a backup."
+    "status",
+    arguments="<file>",
+    count_error="snapshot status requires exactly one argument",
+    help="Print hash, revision, keys and size of a backup.",
 )
 @click.pass_obj
 def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
-    path = path_argument(arguments, "snapshot status")
+    [path] = arguments
     refuse_compressed(path)
     out = Output(settings.write_out)
     if not os.path.exists(path):
@@ -110,7 +119,7 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     help="Read a whole backup and check the digest, every page and every record.",
 )
 def verify(arguments: tuple[str, ...]) -> None:
-    path = path_argument(arguments, "snapshot verify")
+    [path] = arguments
     refuse_unsafe_links(path)
     refuse_compressed(path)
     with open_snapshot_file(path) as file:
@@ -126,6 +135,7 @@ def verify(arguments: tuple[str, ...]) -> None:
 @snapshot.command(
     "restore",
     arguments="<file|url>",
+    count_error="snapshot restore requires exactly one argument",
     help="Create a data directory from a snapshot file or a continuous backup. By default, a "
     "continuous backup is restored to its newest state.",
 )
@@ -184,7 +194,7 @@ def restore(
     mark_compacted: bool,
     initial_memory_map_size: int,
 ) -> None:
-    path = path_argument(arguments, "snapshot restore")
+    [path] = arguments
     refuse_compressed(path)
     root = data_dir or f"{name}.etcd"
     cluster = new_cluster(name, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)

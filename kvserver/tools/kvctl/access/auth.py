@@ -13,7 +13,7 @@ from kvserver.admin.access import commands, deleted_users
 from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import auth_pb2
-from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments, expect_count
+from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.kvctl.access.auth_files import export_auth, import_auth
@@ -49,10 +49,13 @@ auth.add_command(export_auth)
 auth.add_command(import_auth)
 
 
-@auth.command("enable", arguments=" ", help="Require clients to sign in.")
-def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+@auth.command(
+    "enable",
+    count_error="auth enable command does not accept any arguments",
+    help="Require clients to sign in.",
+)
+def enable_auth(settings: CtlSettings) -> None:
     """Enable authentication. First grants the role `root` to the user `root` if necessary."""
-    expect_count(arguments, 0, "auth enable command does not accept any arguments")
     client = Connection(settings).client
     try:
         client.enable_auth()
@@ -65,16 +68,22 @@ def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     print("Authentication Enabled")
 
 
-@auth.command("disable", arguments=" ", help="Give all clients full access without signing in.")
-def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "auth disable command does not accept any arguments")
+@auth.command(
+    "disable",
+    count_error="auth disable command does not accept any arguments",
+    help="Give all clients full access without signing in.",
+)
+def disable_auth(settings: CtlSettings) -> None:
     Connection(settings).client.disable_auth()
     print("Authentication Disabled")
 
 
-@auth.command("status", arguments=" ", help="Print whether clients have to sign in.")
-def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "auth status command does not accept any arguments")
+@auth.command(
+    "status",
+    count_error="auth status command does not accept any arguments",
+    help="Print whether clients have to sign in.",
+)
+def auth_status(settings: CtlSettings) -> None:
     connection = Connection(settings)
     response = connection.client.auth_status()
     connection.output.show(
@@ -98,7 +107,12 @@ user = CtlGroup("user", help="Manage users and their roles.")
 user.add_command(last_used)
 
 
-@user.command("add", arguments="<name>[:<password>]", help="Create a user.")
+@user.command(
+    "add",
+    arguments="<name>[:<password>]",
+    count_error="user add command requires user name as its argument",
+    help="Create a user.",
+)
 @INTERACTIVE
 @click.option("--new-user-password", default="", help="the password of the new user")
 @Switch.option("--no-password", help="the user can only sign in with a certificate")
@@ -109,7 +123,6 @@ def add_user(
     new_user_password: str,
     no_password: bool,
 ) -> None:
-    expect_count(arguments, 1, "user add command requires user name as its argument")
     name = arguments[0]
     password = new_user_password
     if not no_password and not password:
@@ -152,21 +165,25 @@ def _read_new_password(name: str, *, is_interactive: bool) -> str:
 @user.command(
     "delete",
     arguments="<name>",
+    count_error="user delete command requires user name as its argument",
     help=f"Delete a user, and add the empty role {deleted_users.MARK_PREFIX}NAME, which keeps "
     "`auth import` from creating the user again.",
 )
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "user delete command requires user name as its argument")
     success_message = f"User {arguments[0]} deleted"
     _change_and_print(
         settings, lambda client: deleted_users.delete_user(client, arguments[0]), success_message
     )
 
 
-@user.command("get", arguments="<name>", help="Print the roles of a user.")
+@user.command(
+    "get",
+    arguments="<name>",
+    count_error="user get command requires user name as its argument",
+    help="Print the roles of a user.",
+)
 @Switch.option("--detail", help="also print the permissions of each role")
 def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) -> None:
-    expect_count(arguments, 1, "user get command requires user name as its argument")
     [name] = arguments
     connection = Connection(settings)
     response = connection.client.get_user(name)
@@ -180,37 +197,50 @@ def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) ->
         _show_role(connection, role)
 
 
-@user.command("list", arguments=" ", help="Print the names of all users.")
-def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "user list command requires no arguments")
+@user.command(
+    "list",
+    count_error="user list command requires no arguments",
+    help="Print the names of all users.",
+)
+def list_users(settings: CtlSettings) -> None:
     connection = Connection(settings)
     response = connection.client.list_users()
     connection.output.show(response.users, response)
 
 
-@user.command("passwd", arguments="<name>", help="Change the password of a user.")
+@user.command(
+    "passwd",
+    arguments="<name>",
+    count_error="user passwd command requires user name as its argument",
+    help="Change the password of a user.",
+)
 @INTERACTIVE
 def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
-    expect_count(arguments, 1, "user passwd command requires user name as its argument")
     password = _read_new_password(arguments[0], is_interactive=interactive)
     _change_and_print(
         settings, lambda client: client.change_password(arguments[0], password), "Password updated"
     )
 
 
-@user.command("grant-role", arguments="<user> <role>", help="Give a role to a user.")
+@user.command(
+    "grant-role",
+    arguments="<user> <role>",
+    count_error="user grant command requires user name and role name as its argument",
+    help="Give a role to a user.",
+)
 def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(
-        arguments, 2, "user grant command requires user name and role name as its argument"
-    )
     name, role = arguments
     success_message = f"Role {role} is granted to user {name}"
     _change_and_print(settings, lambda client: client.grant_role(name, role), success_message)
 
 
-@user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
+@user.command(
+    "revoke-role",
+    arguments="<user> <role>",
+    count_error="user revoke-role requires user name and role name as its argument",
+    help="Take a role from a user.",
+)
 def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 2, "user revoke-role requires user name and role name as its argument")
     name, role = arguments
     success_message = f"Role {role} is revoked from user {name}"
     _change_and_print(settings, lambda client: client.revoke_role(name, role), success_message)
@@ -222,25 +252,37 @@ def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 role = CtlGroup("role", help="Manage roles and their permissions.")
 
 
-@role.command("add", arguments="<name>", help="Create a role.")
+@role.command(
+    "add",
+    arguments="<name>",
+    count_error="role add command requires role name as its argument",
+    help="Create a role.",
+)
 def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "role add command requires role name as its argument")
     _change_and_print(
         settings, lambda client: client.add_role(arguments[0]), f"Role {arguments[0]} created"
     )
 
 
-@role.command("delete", arguments="<name>", help="Delete a role.")
+@role.command(
+    "delete",
+    arguments="<name>",
+    count_error="role delete command requires role name as its argument",
+    help="Delete a role.",
+)
 def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "role delete command requires role name as its argument")
     _change_and_print(
         settings, lambda client: client.delete_role(arguments[0]), f"Role {arguments[0]} deleted"
     )
 
 
-@role.command("get", arguments="<name>", help="Print the permissions of a role.")
+@role.command(
+    "get",
+    arguments="<name>",
+    count_error="role get command requires role name as its argument",
+    help="Print the permissions of a role.",
+)
 def get_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "role get command requires role name as its argument")
     _show_role(Connection(settings), arguments[0])
 
 
@@ -277,9 +319,12 @@ def _range_text(permission: auth_pb2.Permission) -> bytes:
     return text
 
 
-@role.command("list", arguments=" ", help="Print the names of all roles.")
-def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "role list command requires no arguments")
+@role.command(
+    "list",
+    count_error="role list command requires no arguments",
+    help="Print the names of all roles.",
+)
+def list_roles(settings: CtlSettings) -> None:
     connection = Connection(settings)
     response = connection.client.list_roles()
     connection.output.show(
@@ -290,6 +335,8 @@ def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 @role.command(
     "grant-permission",
     arguments="<role> read|write|readwrite <key> [<range_end>]",
+    missing_error="role grant command requires role name, permission type, and key [endkey] as "
+    "its argument",
     help="Allow a role to use a key or a range of keys.",
 )
 @Switch.option("--prefix", help="all keys with this prefix")
@@ -297,11 +344,6 @@ def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def grant_permission(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, from_key: bool
 ) -> None:
-    if len(arguments) < 3:
-        bad_arguments(
-            "role grant command requires role name, permission type, and key [endkey] as its "
-            "argument"
-        )
     name, kind, *keys = arguments
     if kind.upper() not in PERMISSION_TYPES:
         bad_arguments(f"invalid permission type: {kind}")
@@ -340,6 +382,8 @@ def _older_permission_message(name: str, kind: str, keys: list[str], options: li
 @role.command(
     "revoke-permission",
     arguments="<role> <key> [<range_end>]",
+    missing_error="role revoke-permission command requires role name and key [endkey] as its "
+    "argument",
     help="Take the permission for a key or a range of keys from a role.",
 )
 @Switch.option("--prefix", help="all keys with this prefix")
@@ -347,10 +391,6 @@ def _older_permission_message(name: str, kind: str, keys: list[str], options: li
 def revoke_permission(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, from_key: bool
 ) -> None:
-    if len(arguments) < 2:
-        bad_arguments(
-            "role revoke-permission command requires role name and key [endkey] as its argument"
-        )
     name, *keys = arguments
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
     key_text = keys[0]
@@ -377,6 +417,8 @@ def permission_range(
         bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = os.fsencode(keys[0])
     if not key:
+        if any(keys[1:]):
+            bad_arguments("a range can't begin with an empty key; give its first key")
         return b"\0", FROM_NUL if is_prefix or is_from_key else b""
     if len(keys) > 1:
         if is_prefix or is_from_key:

@@ -20,7 +20,6 @@ from kvserver.tools.cli.arguments import (
     EXIT_FAILED,
     CommandFailed,
     Switch,
-    expect_count,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.terminal import one_line
@@ -70,12 +69,10 @@ SIGNS = {
 
 @ctl_command(
     "export",
-    arguments=" ",
     help="Print all users, roles and permissions as sorted YAML, without passwords. Permissions "
     "that have no effect are omitted.",
 )
-def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "auth export command does not accept any arguments")
+def export_auth(settings: CtlSettings) -> None:
     connection = Connection(settings)
     directory = read_directory(connection.client)
     connection.output.show([yaml_of(directory).removesuffix("\n")], data=document_of(directory))
@@ -84,6 +81,7 @@ def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 @ctl_command(
     "import",
     arguments="<file>",
+    missing_error="auth import needs one file, or - for standard input",
     help="Apply the users and roles of a file in the form of `auth export`, after a preview. Other "
     "users and roles stay as they are, unless you add --prune. Use - for standard input.",
 )
@@ -95,7 +93,6 @@ def export_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def import_auth(
     settings: CtlSettings, arguments: tuple[str, ...], prune: bool, apply: ApplyOptions
 ) -> None:
-    expect_count(arguments, 1, "auth import needs one file, or - for standard input")
     [name] = arguments
     apply.check(reads_standard_input=name == STANDARD_INPUT, prunes=prune)
     with opened(name) as stream:

@@ -239,14 +239,11 @@ def check_options(prefix: str) -> list[click.Parameter]:
 
 @check.command(
     "perf",
-    arguments=" ",
     help="Write for a minute and check throughput and delays. The loads are 150, 1000, 8000 and "
     "15000 puts per second.",
     params=check_options("/etcdctl-check-perf/"),
 )
-def perf(
-    settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
-) -> None:
+def perf(settings: CtlSettings, load: str, prefix: str, **clean_up: bool) -> None:
     workload = _load_named(load)
     key_prefix = os.fsencode(prefix)
     connection = Connection(settings)
@@ -289,14 +286,11 @@ def perf(
 
 @check.command(
     "datascale",
-    arguments=" ",
     help="Write keys of 1 kB and print how much memory the server needs for them. The loads are "
     "10 000, 100 000, 1 000 000 and 3 000 000 keys.",
     params=check_options("/etcdctl-check-datascale/"),
 )
-def datascale(
-    settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
-) -> None:
+def datascale(settings: CtlSettings, load: str, prefix: str, **clean_up: bool) -> None:
     workload = _load_named(load)
     key_prefix = os.fsencode(prefix)
     connection = Connection(settings)

@@ -14,7 +14,7 @@ from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
 from kvserver.platform.durations import format_duration
 from kvserver.proto import clients_pb2
-from kvserver.tools.cli.arguments import CommandFailed, bad_arguments, expect_count
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.cli.output import columns, json_fields
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings, connect_to_all_members
@@ -33,8 +33,6 @@ clients = CtlGroup("clients", help="List and disconnect clients, and cancel thei
     "its watches.",
 )
 def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    if len(arguments) > 1:
-        bad_arguments("clients list takes at most one address")
     address = arguments[0] if arguments else ""
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
@@ -59,7 +57,6 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     help="Close the connection of a client. Most clients connect again by themselves.",
 )
 def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "clients disconnect needs the address of a client")
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
         clients_service.disconnect(connection.client, connection.timeout_seconds, arguments[0])
@@ -72,7 +69,6 @@ def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     help="Cancel a watch by its ID in `clients list`, such as 3/0. Most clients don't restart it.",
 )
 def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 2, "clients cancel-watch needs the address of a client and a watch")
     address, watch = arguments
     stream_id, _, watch_id = watch.partition("/")
     if not (stream_id.isdecimal() and watch_id.isdecimal()):

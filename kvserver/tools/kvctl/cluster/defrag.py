@@ -31,7 +31,6 @@ KEEP_LEADER_HINT = (
 
 @ctl_command(
     "defrag",
-    arguments=" ",
     params=[GlobalSwitch(["--cluster"], help="use the endpoints of all members")],
     help="Give the free space of each endpoint's database back to the file system. An etcd leader "
     "comes last, and first transfers its leadership.",
@@ -39,7 +38,7 @@ KEEP_LEADER_HINT = (
 @Switch.option(
     "--keep-leader", help="don't transfer an etcd leader's leadership, although leases may expire"
 )
-def defrag(settings: CtlSettings, arguments: tuple[str, ...], keep_leader: bool) -> None:
+def defrag(settings: CtlSettings, keep_leader: bool) -> None:
     # By default, wait without a timeout. After a timeout, an etcd member keeps defragmenting and
     # serves no requests, so moving on to the next member could make the cluster unavailable.
     seconds = settings.command_timeout if "command_timeout" in settings.given else SECONDS_MAX

@@ -44,7 +44,6 @@ REFRESH = "keydeck-refresh"
 
 @ctl_command(
     "doctor",
-    arguments=" ",
     help="Look for problems in the cluster, and suggest fixes. It checks quorum, alarms, space, "
     "slow disks and networks, clocks, versions, certificates, compaction, unprotected ports, wrong "
     "URLs, unfinished setup steps, and members with different data. The exit code is 1 "
@@ -57,7 +56,7 @@ REFRESH = "keydeck-refresh"
     metavar="URL",
     help="also check this continuous backup",
 )
-def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> None:
+def doctor(settings: CtlSettings, backup: str) -> None:
     # Imported here, because the slow import would delay `kvctl --help`.
     from kvserver.admin.health.doctor_checks import examine
 

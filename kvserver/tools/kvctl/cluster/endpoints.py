@@ -74,11 +74,10 @@ def _report_failures(
 
 @endpoint.command(
     "health",
-    arguments=" ",
     params=[CLUSTER_OPTION],
     help="Check that each endpoint can serve a linearizable read and has no alarm.",
 )
-def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+def health(settings: CtlSettings) -> None:
     addresses = member_endpoints(settings)
     connection = Connection(settings, addresses, signs_in=False)
     checks = _check_health(connection)
@@ -156,11 +155,10 @@ def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:
 
 @endpoint.command(
     "status",
-    arguments=" ",
     params=[CLUSTER_OPTION],
     help="Print the version, size and Raft state of each endpoint.",
 )
-def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+def status(settings: CtlSettings) -> None:
     connection, results_by_endpoint = call_endpoints(
         settings, lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest()
     )
@@ -228,12 +226,11 @@ def status_table(responses: Iterable[tuple[str, Any]], columns: Mapping[str, Any
 
 @endpoint.command(
     "hashkv",
-    arguments=" ",
     params=[CLUSTER_OPTION],
     help="Print the hash of each endpoint's history, which is equal for equal data.",
 )
 @click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
-def hashkv(settings: CtlSettings, arguments: tuple[str, ...], rev: int) -> None:
+def hashkv(settings: CtlSettings, rev: int) -> None:
     connection, results_by_endpoint = call_endpoints(
         settings, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=rev)
     )

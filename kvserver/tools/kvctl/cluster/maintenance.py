@@ -10,7 +10,6 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
-    expect_count,
 )
 from kvserver.tools.cli.fields import alarm_fields
 from kvserver.tools.kvctl.cluster.members import find_member_id
@@ -27,10 +26,10 @@ from kvserver.tools.kvctl.connection import (
 @ctl_command(
     "move-leader",
     arguments="<name|ID>",
+    count_error="move-leader command needs 1 argument",
     help="Make another member the leader. The endpoints must include the current leader.",
 )
 def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 1, "move-leader command needs 1 argument")
     connection = Connection(settings)
     results = connection.fan_out(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
     for result in results:
@@ -68,21 +67,21 @@ def _show_alarms(
     )
 
 
-@alarm.command("list", arguments=" ", help="Print the active alarms.")
-def list_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    expect_count(arguments, 0, "alarm list command accepts no arguments")
+@alarm.command(
+    "list", count_error="alarm list command accepts no arguments", help="Print the active alarms."
+)
+def list_alarms(settings: CtlSettings) -> None:
     connection = Connection(settings)
     _show_alarms(connection, settings, connection.client.list_alarms())
 
 
 @alarm.command(
     "disarm",
-    arguments=" ",
+    count_error="alarm disarm command accepts no arguments",
     help="Disarm all alarms. CORRUPT is disarmed only if all members have the same hash.",
 )
 @Switch.option("--force", help="disarm CORRUPT without comparing the members' hashes")
-def disarm_alarms(settings: CtlSettings, arguments: tuple[str, ...], force: bool) -> None:
-    expect_count(arguments, 0, "alarm disarm command accepts no arguments")
+def disarm_alarms(settings: CtlSettings, force: bool) -> None:
     connection = Connection(settings)
     client = connection.client
     alarms = client.list_alarms().alarms
@@ -129,25 +128,31 @@ def _downgrade(settings: CtlSettings, action: str, version: str) -> None:
 
 
 def _target_version(arguments: Sequence[str]) -> str:
-    if not arguments:
-        bad_arguments("TARGET_VERSION not provided")
-    if len(arguments) > 1:
-        bad_arguments("too many arguments")
     if not arguments[0]:
         bad_arguments("target version not provided")
     return arguments[0]
 
 
-@downgrade.command("validate", arguments="<version>", help="Check that a downgrade is possible.")
+@downgrade.command(
+    "validate",
+    arguments="<version>",
+    missing_error="TARGET_VERSION not provided",
+    help="Check that a downgrade is possible.",
+)
 def validate_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "validate", _target_version(arguments))
 
 
-@downgrade.command("enable", arguments="<version>", help="Begin a downgrade.")
+@downgrade.command(
+    "enable",
+    arguments="<version>",
+    missing_error="TARGET_VERSION not provided",
+    help="Begin a downgrade.",
+)
 def enable_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "enable", _target_version(arguments))
 
 
-@downgrade.command("cancel", arguments=" ", help="Cancel a downgrade that is in progress.")
-def cancel_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+@downgrade.command("cancel", help="Cancel a downgrade that is in progress.")
+def cancel_downgrade(settings: CtlSettings) -> None:
     _downgrade(settings, "cancel", "")

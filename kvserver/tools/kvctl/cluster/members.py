@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import click
@@ -15,7 +15,6 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
-    expect_count,
 )
 from kvserver.tools.cli.fields import member_fields
 from kvserver.tools.cli.output import Rows, json_fields
@@ -35,12 +34,14 @@ LINK_CHECK_SECONDS = 1.0
 """The timeout of the requests before a removal. It is short, because that member is often down."""
 
 
+NO_MEMBER_ID = "member ID is not provided"
+
 member = CtlGroup("member", help="List, add, change and remove members.")
 
 
-@member.command("list", arguments=" ", help="Print all members.")
+@member.command("list", help="Print all members.")
 @CONSISTENCY_OPTION
-def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency: str) -> None:
+def list_members(settings: CtlSettings, consistency: str) -> None:
     is_serializable = parse_consistency(consistency)
     connection = Connection(settings)
     response = connection.client.list_members(serializable=is_serializable)
@@ -79,7 +80,12 @@ def _hex_member(member: rpc_pb2.Member) -> dict[str, object]:
     return json_fields(member) | {"ID": f"{member.ID:x}"}
 
 
-@member.command("add", arguments="<memberName>", help="Add a member, before it is started.")
+@member.command(
+    "add",
+    arguments="<memberName>",
+    missing_error="member name not provided",
+    help="Add a member, before it is started.",
+)
 @click.option("--peer-urls", default="", help="the new member's peer URLs, separated by commas")
 @Switch.option(
     "--learner", help="add the member as a learner, which doesn't vote until it is promoted"
@@ -87,12 +93,6 @@ def _hex_member(member: rpc_pb2.Member) -> dict[str, object]:
 def add_member(
     settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str, learner: bool
 ) -> None:
-    if not arguments:
-        bad_arguments("member name not provided")
-    if len(arguments) > 1:
-        urls = (text for text in arguments if text.lower().startswith("http"))
-        hints = "".join(f", did you mean --peer-urls={url}" for url in urls)
-        bad_arguments(f"too many arguments{hints}")
     if not peer_urls:
         bad_arguments("member peer urls not provided")
     [name] = arguments
@@ -166,14 +166,14 @@ def _change_member(
     connection.output.show([line], response, data=hex_members(response) if settings.hex else None)
 
 
-def _member_argument(arguments: Sequence[str]) -> str:
-    expect_count(arguments, 1, "member ID is not provided")
-    return arguments[0]
-
-
-@member.command("remove", arguments="<name|ID>", help="Remove a member from the cluster.")
+@member.command(
+    "remove",
+    arguments="<name|ID>",
+    count_error=NO_MEMBER_ID,
+    help="Remove a member from the cluster.",
+)
 def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _change_member(settings, _member_argument(arguments), _warn_and_remove, "removed from")
+    _change_member(settings, arguments[0], _warn_and_remove, "removed from")
 
 
 def _warn_and_remove(client: Client, member_id: int) -> Any:
@@ -190,10 +190,15 @@ def _warn_and_remove(client: Client, member_id: int) -> Any:
     return client.remove_member(member_id)
 
 
-@member.command("update", arguments="<name|ID>", help="Change the peer URLs of a member.")
+@member.command(
+    "update",
+    arguments="<name|ID>",
+    count_error=NO_MEMBER_ID,
+    help="Change the peer URLs of a member.",
+)
 @click.option("--peer-urls", default="", help="the new URLs, separated by commas")
 def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str) -> None:
-    name_or_id = _member_argument(arguments)
+    [name_or_id] = arguments
     if not peer_urls:
         bad_arguments("member peer urls not provided")
     _change_member(
@@ -204,6 +209,11 @@ def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: 
     )
 
 
-@member.command("promote", arguments="<name|ID>", help="Promote a learner to a voting member.")
+@member.command(
+    "promote",
+    arguments="<name|ID>",
+    count_error=NO_MEMBER_ID,
+    help="Promote a learner to a voting member.",
+)
 def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _change_member(settings, _member_argument(arguments), Client.promote_member, "promoted in")
+    _change_member(settings, arguments[0], Client.promote_member, "promoted in")

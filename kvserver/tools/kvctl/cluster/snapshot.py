@@ -11,7 +11,6 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
-    expect_count,
     os_reason,
 )
 from kvserver.tools.cli.progress import progress_bar
@@ -36,12 +35,12 @@ allow_outdated_option = Switch.option(
 @snapshot.command(
     "save",
     arguments="<filename>",
+    count_error="snapshot save expects one argument <filename>",
     help="Write a backup of one member to a file. The first endpoint that reaches a quorum "
     "is used.",
 )
 @allow_outdated_option
 def save(settings: CtlSettings, arguments: tuple[str, ...], allow_outdated: bool) -> None:
-    expect_count(arguments, 1, "snapshot save expects one argument <filename>")
     [path] = arguments
     connection = Connection(settings)
     if allow_outdated and len(connection.endpoints) > 1:

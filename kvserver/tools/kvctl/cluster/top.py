@@ -10,7 +10,6 @@ from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
 
 @ctl_command(
     "top",
-    arguments=" ",
     help="Show the members, requests per second and the most written prefixes until interrupted. "
     "Without a terminal it prints them once.",
 )
@@ -21,7 +20,7 @@ from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
     default=2,
     help="group writes by this many levels of their keys (default 2)",
 )
-def top(settings: CtlSettings, arguments: tuple[str, ...], interval: int, depth: int) -> None:
+def top(settings: CtlSettings, interval: int, depth: int) -> None:
     from kvserver.tools.kvctl.cluster.dashboard import show_dashboard  # slow to import
 
     show_dashboard(settings, interval, depth)

@@ -51,8 +51,6 @@ from kvserver.tools.kvctl.keys import key_range
 @BACKUP_OPTION
 @TIMELINE_OPTION
 def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, **options: Any) -> None:
-    if not 1 <= len(arguments) <= 2:
-        bad_arguments("blame needs one key, and optionally the end of a range")
     _print_changes(settings, Query(*key_range(arguments, is_prefix=prefix), **options))
 
 

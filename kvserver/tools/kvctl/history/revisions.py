@@ -36,7 +36,6 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
-    expect_count,
 )
 from kvserver.tools.cli.output import Output, write_lines
 from kvserver.tools.cli.printing import human_size, quoted
@@ -99,8 +98,6 @@ def history(
     backup_url: str,
     timeline: int,
 ) -> None:
-    if not 1 <= len(arguments) <= 2:
-        bad_arguments("history needs one key, and optionally the end of a range")
     check_backup_options(backup_url, timeline)
     key, range_end = key_range(arguments, is_prefix=prefix)
     output = Output(settings.write_out)
@@ -191,6 +188,7 @@ def _value_summary(key: bytes, value: bytes) -> str:
 @ctl_command(
     "diff",
     arguments="<prefix>",
+    missing_error="diff needs one prefix; use '' for all keys",
     help="Print what has changed under a prefix between two revisions.",
 )
 @click.option("--from-rev", type=UNSIGNED, default=0, help="the earlier revision")
@@ -208,7 +206,6 @@ def diff(
     backup_url: str,
     timeline: int,
 ) -> None:
-    expect_count(arguments, 1, "diff needs one prefix; use '' for all keys")
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, timeline)
     if not (from_rev or at or timeline):
@@ -354,7 +351,6 @@ def undelete(
     leased: Leased,
     yes: bool,
 ) -> None:
-    expect_count(arguments, 1, "undelete needs one key")
     check_backup_options(backup_url, timeline)
     connection = Connection(settings)
     key, range_end = key_range(arguments, is_prefix=prefix)
