@@ -48,6 +48,7 @@ from kvserver.raft.types import (
     HardState,
     Snapshot,
 )
+from kvserver.rafthttp.admission.rule import has_run
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -233,7 +234,7 @@ def _refuse_log_from_before_restore(
     Other databases aren't checked, because a migrated member may have an outdated WAL in
     `directory`, and must still start."""
     members = [decode_member(row) for _, row in backend.items("members")]
-    if not members or any(member.client_urls for member in members):
+    if not members or any(map(has_run, members)):
         return
     restored_dir = os.path.join(directory, "wal")
     first_segment = str(SegmentName(0, 0))

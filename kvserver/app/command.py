@@ -33,6 +33,7 @@ from kvserver.observability.logs import Logger
 from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.memory import keep_freed_memory
+from kvserver.raft.errors import OutdatedCopy
 from kvserver.rafthttp.admission.newcomer import Refill
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.storage.datadir import DISK_FULL, DataDir, make_room, prepare
@@ -155,7 +156,7 @@ async def serve(config: Config, log: Logger) -> int | None:
         server = MemberServer(config, log, loop)
         await _until_stopped(_run(server), stopping)
         log.info("received signal; shutting down" if received_signals else "shutting down")
-    except (*DAMAGE, Refill, Paused) as error:
+    except (*DAMAGE, OutdatedCopy, Refill, Paused) as error:
         interruption = error
     except (KeydeckError, OSError) as error:
         # On a full disk, delete files only while a leader is repairing this member. Otherwise the
@@ -210,6 +211,8 @@ async def _prepare_restart(config: Config, log: Logger, interruption: FatalError
         repair = SelfRepair(config, fs, layout, client, clock, log)
         if isinstance(interruption, Paused):
             await wait_for_earlier_cluster(interruption, listeners, log)
+        elif isinstance(interruption, OutdatedCopy):
+            repair.supersede(interruption)
         elif isinstance(interruption, Refill):
             repair.refill(interruption)
         else:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from kvserver.app.bootstrap import Recovered
 from kvserver.app.recovery.restored_data import restored_digest
+from kvserver.errors import FatalError
 from kvserver.member.disk.interfaces import LogThread
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -41,6 +42,18 @@ class DirectoryStore:
             record = record._replace(ids=ids, digest=digest)
             write_directories(self.fs, self.directory, record)
         return record
+
+    def refuse_superseded(self, member_id: int) -> None:
+        """Raise `FatalError` if a forced start would continue from a directory that is known to be
+        outdated. Blocks."""
+        if read_directories(self.fs, self.directory).is_superseded(member_id):
+            raise FatalError(
+                "--force-new-cluster is refused, because this member has run with a later data "
+                "directory, so this one may lack acknowledged writes. Nothing was changed. Start "
+                "the members with their latest directories, or recover from another member. If "
+                "this is the last copy, `kvutl salvage DATA-DIR --output NEW-DIR` makes a cluster "
+                "of one with its data, without those writes"
+            )
 
     def renew(self, member_id: int) -> None:
         """Begin a new history with this directory, for a forced start. The peers' IDs stay, because

@@ -180,6 +180,7 @@ class MemberServer:
         own_urls = (*config.listen_peer_urls, *config.initial_advertise_peer_urls)
         try:
             refuse_if_quorum(record, config.other_peer_urls, self._listeners.peer_client, own_urls)
+            self._directory_store.refuse_superseded(record.member_id)
         except FatalError:
             # A supervisor repeats this start, which must not succeed when the others are down.
             self._forced.record_start(is_forced=True)

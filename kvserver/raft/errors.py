@@ -17,6 +17,11 @@ class AcknowledgedEntriesLost(InvariantViolation, DamagedLog):
     """The leader has an acknowledgement for entries that this member's log doesn't have."""
 
 
+class OutdatedCopy(InvariantViolation):
+    """The same, but the member doesn't have the leader's term on disk either. So it may have lost
+    votes too, as an old copy of its data directory has."""
+
+
 def check(holds: bool, message: str, *values: object) -> None:
     """Raise `InvariantViolation` if the condition `holds` is false. The error text is `message %
     values`, which is only formatted in that case."""

@@ -13,6 +13,7 @@ from kvserver.raft.errors import (
     DIVERGED,
     AcknowledgedEntriesLost,
     DropReason,
+    OutdatedCopy,
     ProposalDropped,
     violation,
 )
@@ -130,15 +131,15 @@ def handle_heartbeat(raft: Raft, message: Message) -> None:
     """Accept the leader's commit index and respond.
 
     The leader only sends an index that this member has acknowledged. If the log ends before that
-    index, the disk has lost entries: raises `AcknowledgedEntriesLost` if the member can be
-    repaired, and otherwise `InvariantViolation`."""
+    index, the disk has lost entries: raises `AcknowledgedEntriesLost` or `OutdatedCopy`, or another
+    `InvariantViolation` if the log is empty."""
     _record_leader_contact(raft, message)
     commit = message.commit
     last = raft.log.last_index
-    # A repair needs the current term on disk. If the term is missing or the log is empty,
-    # `commit_to` below stops the member instead.
-    if commit > last > 0 and raft.persisted_term == raft.term:
-        raise AcknowledgedEntriesLost(
+    if commit > last > 0:
+        # A repair takes this member's last term from its disk, so it needs the current term there.
+        error = AcknowledgedEntriesLost if raft.persisted_term == raft.term else OutdatedCopy
+        raise error(
             f"raft: asked to commit {commit} but the log ends at {last}: it has lost entries"
         )
     raft.log.commit_to(commit)

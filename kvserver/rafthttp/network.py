@@ -24,6 +24,7 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.admission.identity import Identity, PeerRequestRejected
+from kvserver.rafthttp.admission.rule import is_stranger
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
@@ -207,28 +208,23 @@ class PeerNetwork:
 
     async def check_history(self, peer_id: int, urls: str) -> None:
         """Raise `PeerRequestRejected` if an unknown sender, at the comma-separated `urls`, has
-        another history than this member.
-
-        Usually, this member only lags behind. But after a forced start, the sender may have joined
-        the old cluster without this member's knowledge. Directory IDs show that only if no etcd
-        member was involved. Two other facts always do: this member is alone, so no member can have
-        been added; or the sender still lists a removed member."""
-        membership = self._membership
-        if peer_id in self._peers or peer_id in self._checked_senders or not membership.removed():
+        another history than this member."""
+        removed = self._membership.removed()
+        if peer_id in self._peers or peer_id in self._checked_senders or not removed:
             return
-        is_alone = [member.id for member in membership.known_members()] == [self.identity.member_id]
-        if is_alone or await self._lists_removed_member(urls):
+        members = [member.id for member in self._membership.known_members()]
+        if is_stranger(members, removed, await self._listed_at(urls)):
             raise PeerRequestRejected(412, "the sender is not a member of this cluster")
         if len(self._checked_senders) < REMOTES_MAX:
             self._checked_senders.add(peer_id)
 
-    async def _lists_removed_member(self, urls: str) -> bool:
+    async def _listed_at(self, urls: str) -> list[int]:
         for url in filter(is_peer_url, urls.split(",")):
             with suppress(PeerUnreachable):
                 if listing := members_of(await self.client.request(url, "GET", "/members")):
                     _, members = listing
-                    return any(self._membership.is_removed(member.id) for member in members)
-        return False
+                    return [member.id for member in members]
+        return []
 
     def add_remote(self, peer_id: int, urls: str) -> None:
         """Remember the comma-separated `urls` of a sender that isn't known as a member yet, so that

@@ -6,7 +6,7 @@ separate from the member record, so that earlier releases can still read that re
 - `member/keydeck.directories`: a list of pairs, each a member ID and the ID of that member's
   directory. A conversion to etcd deletes it.
 - `member/keydeck.generations`: an object with `format` (1), `generation`, `generations` as a list
-  of pairs, and `digest`. A conversion to etcd keeps it.
+  of pairs, `digest`, and optionally `refills` as a list of pairs. A conversion to etcd keeps it.
 
 Release 0.2.0 had no second file. It wrote `member/founded` where the digest is now 0."""
 
@@ -32,13 +32,20 @@ class DirectoryRecord(NamedTuple):
     """The data directories of a cluster, as one member knows them."""
 
     ids: Mapping[int, int]
-    """The ID of each member's directory. It doesn't change within a cluster."""
+    """The ID of each member's directory. Within a cluster, it changes only to 0."""
     generation: int = 0
-    """The generation with which this directory was let in, or 0."""
+    """The generation with which this directory was let in, or 0. It is never above this member's
+    entry in `generations`. If it is below, the directory is superseded."""
     generations: Mapping[int, int] = MappingProxyType({})
-    """The latest generation of each member."""
+    """The latest generation of each member. None of them ever falls."""
     digest: int | None = None
     """A digest of the data that the cluster began with: 0 for none, and None if it is unknown."""
+    refills: Mapping[int, int] = MappingProxyType({})
+    """The members whose empty directory was refilled recently, with the Unix time of that."""
+
+    def is_superseded(self, member_id: int) -> bool:
+        """Whether this directory, which belongs to `member_id`, is known to be outdated."""
+        return self.generation < self.generations.get(member_id, 0)
 
 
 def read_directories(fs: FileSystem, directory: str) -> DirectoryRecord:
@@ -56,7 +63,9 @@ def read_directories(fs: FileSystem, directory: str) -> DirectoryRecord:
             f"{path!r} has format {fields['format']}; this Keydeck only reads format {FORMAT}. Use "
             "the version of Keydeck that wrote it"
         )
-    return DirectoryRecord(ids, fields["generation"], dict(fields["generations"]), fields["digest"])
+    generations = dict(fields["generations"])
+    refills = dict(fields.get("refills", ()))
+    return DirectoryRecord(ids, fields["generation"], generations, fields["digest"], refills)
 
 
 def write_directories(fs: FileSystem, directory: str, record: DirectoryRecord) -> None:
@@ -69,6 +78,7 @@ def write_directories(fs: FileSystem, directory: str, record: DirectoryRecord) -
         "generation": record.generation,
         "generations": sorted(record.generations.items()),
         "digest": record.digest,
+        "refills": sorted(record.refills.items()),
     }
     write_checked(fs, os.path.join(directory, GENERATIONS_NAME), json.dumps(fields).encode())
     if fs.exists(founded := os.path.join(directory, FOUNDED_NAME)):

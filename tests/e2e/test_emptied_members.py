@@ -161,7 +161,7 @@ def test_first_start_waits_while_one_of_the_two_founders_is_down(tmp_path: Path)
         kill(first)
         spawn(late)
         assert_stays_out(late, WAITS)
-        assert_doctor_says(cluster, WAITS, "Start the other members")
+        assert_doctor_says(cluster, WAITS, "Then start the other members")
         start(first)
         assert_serves(late, b"v")
         assert not has_logged(late, "refilled")
@@ -369,3 +369,24 @@ def test_member_that_moves_to_etcd_and_back_is_still_accepted(three: Cluster) ->
         process.start()
         three.wait_equal(member.put(b"k", b"new"))
         process.terminate()
+
+
+def test_superseded_directory_is_not_forced_but_can_be_salvaged(three, tmp_path: Path) -> None:
+    current, lagging, member = three.members
+    process = member.process
+    lose_disk(member, tmp_path / "unmounted")
+    start(member)
+    member.put(b"k", b"acknowledged")
+    kill(current)
+    empty(member)
+    (tmp_path / "unmounted").rename(process.data_dir)
+    spawn(member)
+    assert_stays_out(member, WAITS)
+    kill(lagging, member)
+
+    assert "kvutl salvage DATA-DIR --output NEW-DIR" in refusal(process, "--force-new-cluster")
+    process.data_dir.rename(tmp_path / "last copy")
+    words = ["salvage", str(tmp_path / "last copy"), f"--output={process.data_dir}"]
+    assert kvutl([*words, f"--initial-advertise-peer-urls={process.peer_url}"]) == 0
+    start(member)
+    assert_serves(member, b"old")

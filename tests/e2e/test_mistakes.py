@@ -11,6 +11,8 @@ from tests.support.mistakes.steps import run_history
 SEEDS = {
     "disk that comes back": 0,
     "restores": 3,
+    "rollout without volumes": 4,
+    "old copy": 8,
     "forgotten flag": 6,
     "restore and forced start": 13,
     "emptied member": 31,

@@ -36,6 +36,7 @@ def down(*names: str) -> dict[str, str]:
 
 FSYNC = "etcd_disk_wal_fsync_duration_seconds_bucket"
 ALARMS = "etcd_debugging_server_alarms"
+REPAIRED = "keydeck_last_repair_timestamp_seconds"
 CERTIFICATE = member("keydeck_certificate_expiry_timestamp_seconds", labels='flag="peer-cert-file"')
 COMPACTS_EARLY = {member("keydeck_auto_compaction_retention_min_seconds"): "300x60"}
 PROBES = member("keydeck_peer_failed_probes", labels='Local="a1", Remote="a2"')
@@ -117,6 +118,9 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
         {member("keydeck_quota_user_stopped", name, 'user="batch"'): ONE for name in ("m1", "m2")},
         ["KeydeckUserStopped warning"],
     ),
+    ({member(REPAIRED, labels='part="directory"'): ONE}, ["KeydeckMemberRefilled warning m1"]),
+    ({member(REPAIRED, labels='part="directory"'): "-86400x60"}, []),
+    ({member(REPAIRED, labels='part="log"'): ONE}, []),
     ({CERTIFICATE: f"{20 * 86400}x60"}, ["KeydeckCertificateExpires warning m1"]),
     ({f"keydeck_backup_lag_seconds{BACKUP}": "90x60"}, ["KeydeckBackupBehind critical backup"]),
     ({f"keydeck_backup_timelines{BACKUP}": ONE}, []),

@@ -78,3 +78,41 @@ def founder_of_two_voters_loses_its_disk(scripted: Scripted) -> bool:
         return scripted.ask(founder.name, READ).kvs[0].value != b"acknowledged"
     except Violation:
         return True
+
+
+def rollout_without_the_volumes(scripted: Scripted) -> bool:
+    """One member after another starts with an empty disk, until one doesn't serve. Then all volumes
+    return. Check for a cluster that stays down, or has lost a write."""
+    restarted = []
+    for machine in scripted.machines:
+        restarted.append(machine)
+        machine.swap_disk()
+        machine.start()
+        scripted.run(10.0)
+        if machine.is_damaged:
+            break
+    write(scripted, b"acknowledged")
+    for machine in restarted:
+        machine.swap_disk(is_back=True)
+    for machine in restarted[1:]:
+        machine.start()
+    return loses_the_write(scripted, restarted[0])
+
+
+def two_of_four_voters_lose_their_disks(scripted: Scripted) -> bool:
+    """The two others overlap every majority, but one of them lacks the last write. Both emptied
+    members could elect it, so they must wait until a disk returns."""
+    holder, lagging, *emptied = scripted.machines
+    write(scripted, b"old")
+    lagging.crash()
+    scripted.run(5.0)
+    write(scripted, b"acknowledged")
+    for machine in emptied:
+        machine.swap_disk()
+    for machine in lagging, *emptied:
+        machine.start()
+    scripted.run(15.0)
+    holder.crash()
+    emptied[0].swap_disk(is_back=True)
+    emptied[0].start()
+    return loses_the_write(scripted, holder)

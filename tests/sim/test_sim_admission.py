@@ -11,7 +11,7 @@ import pytest
 from kvserver.app.recovery.repair import SelfRepair
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import HardState
-from kvserver.rafthttp.admission.newcomer import Refill
+from kvserver.rafthttp.admission.newcomer import REFILL_SECONDS, Refill
 from kvserver.storage.last_use_file import UseRecord, read_use_record, write_use_record
 from tests.sim import admission_schedules as schedules
 from tests.sim.schedules import add_member
@@ -34,6 +34,9 @@ SEEDS = 10
         (schedules.emptied_member_next_to_a_lagging_one, 3),
         (schedules.disk_that_comes_back_next_to_a_lagging_member, 3),
         (schedules.founder_of_two_voters_loses_its_disk, 1),
+        (schedules.rollout_without_the_volumes, 3),
+        (schedules.rollout_without_the_volumes, 5),
+        (schedules.two_of_four_voters_lose_their_disks, 4),
     ],
 )
 def test_lost_disk_loses_no_write_and_all_members_serve_again(schedule, size: int) -> None:
@@ -78,6 +81,127 @@ def test_new_member_waits_until_it_reaches_more_than_half_of_the_voters(size: in
         assert not machine.has_served and "no quorum" in machine.process.newcomer.reason
         scripted.fabric.set_cut({("new", unreachable[0])})
         scripted.until(lambda: machine.has_served)
+
+
+def start_empty(scripted: Scripted, machine: Machine) -> None:
+    machine.swap_disk()
+    machine.start()
+    scripted.run(8.0)
+
+
+def test_refused_member_stays_out_after_the_period_and_with_another_empty_disk() -> None:
+    with closing(Scripted(3, **schedules.SETTINGS, refill_seconds=10.0)) as scripted:
+        first, second, third = scripted.machines
+        schedules.lose_disk(scripted, first)
+        start_empty(scripted, second)
+        scripted.run(10.0)
+        for machine in first, third:
+            machine.crash()
+            machine.start()
+        start_empty(scripted, second)
+        assert second.is_refused_as_repetition and not second.refills
+        assert "remove the member and add it again" in second.process.newcomer.reason
+        known = third.process.network.identity.gate.facts().record.generations
+        assert second.process.member_id not in known
+
+
+def test_disks_that_are_lost_a_period_apart_are_all_refilled() -> None:
+    with closing(Scripted(3, **schedules.SETTINGS, refill_seconds=10.0)) as scripted:
+        for machine in scripted.machines:
+            schedules.lose_disk(scripted, machine)
+            scripted.run(11.0)
+        assert [machine.refills for machine in scripted.machines] == [1, 1, 1]
+
+
+def test_same_member_is_refilled_again_and_again() -> None:
+    with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
+        for _ in range(3):
+            schedules.lose_disk(scripted, scripted.machines[0])
+        assert scripted.machines[0].refills == 3
+
+
+def test_refill_of_a_member_that_is_down_still_counts() -> None:
+    with closing(Scripted(5, **schedules.SETTINGS)) as scripted:
+        first, second, third, *_ = scripted.machines
+        schedules.lose_disk(scripted, first)
+        schedules.lose_disk(scripted, second)
+        first.crash()
+        start_empty(scripted, third)
+        assert third.is_refused_as_repetition
+
+
+def test_two_members_that_ask_at_once_do_not_both_complete_a_majority() -> None:
+    with closing(Scripted(5, **schedules.SETTINGS)) as scripted:
+        first, second, third, *_ = scripted.machines
+        schedules.lose_disk(scripted, first)
+        second.swap_disk()
+        third.swap_disk()
+        second.start()
+        third.start()
+        scripted.run(15.0)
+        assert second.refills + third.refills <= 1
+
+
+def test_second_of_two_voters_is_told_to_force_the_other() -> None:
+    with closing(Scripted(2, **schedules.SETTINGS)) as scripted:
+        first, second = scripted.machines
+        schedules.lose_disk(scripted, first)
+        start_empty(scripted, second)
+        assert "start the other voter with --force-new-cluster" in second.process.newcomer.reason
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_old_copy_is_refilled_after_a_change_of_leader(size: int) -> None:
+    with closing(Scripted(size, **schedules.SETTINGS)) as scripted:
+        schedules.write(scripted, b"old")
+        copied = scripted.followers[0].machine
+        leader = scripted.leader.machine
+        copied.copy_disk()
+        leader.crash()
+        for machine in copied, leader:
+            machine.start()
+        scripted.run(5.0)
+        if scripted.leader is copied.process:
+            scripted.leader.core.member.node.transfer_leader(leader.process.member_id)
+            scripted.run(3.0)
+        schedules.write(scripted, b"new")
+        scripted.run(1.0)
+        copied.swap_disk(is_back=True)
+        copied.start()
+        scripted.until(lambda: copied.refills == 1 and not copied.is_damaged)
+        assert scripted.ask(copied.name, schedules.READ).kvs[0].value == b"new"
+
+
+@pytest.mark.parametrize(("size", "gets_in"), [(2, False), (3, True), (4, False), (5, True)])
+def test_new_voter_gets_in_without_a_quorum_only_as_an_even_one(size: int, gets_in: bool) -> None:
+    """So many voters fail before its first start that the quorum needs the new one."""
+    with closing(Scripted(size, **schedules.SETTINGS)) as scripted:
+        scripted.run(6.0)  # until the leader's connections count as stable
+        schedules.write(scripted, b"acknowledged")
+        scripted.ask(scripted.leader.name, rpc.MemberAddRequest(peerURLs=[peer_url("new")]))
+        scripted.run(1.0)
+        for machine in scripted.machines[: size // 2]:
+            machine.crash()
+        new = scripted.cluster.add_machine("new")
+        new.start()
+        scripted.run(20.0)
+        assert new.has_served == gets_in
+        if gets_in:
+            assert scripted.ask("new", schedules.READ).kvs[0].value == b"acknowledged"
+
+
+def test_emptied_fourth_voter_without_a_quorum_can_still_return_with_its_volume() -> None:
+    with closing(Scripted(4, **schedules.SETTINGS)) as scripted:
+        down, emptied, *_ = scripted.machines
+        schedules.write(scripted, b"acknowledged")
+        down.crash()
+        start_empty(scripted, emptied)
+        scripted.run(10.0)
+        assert "no quorum" in emptied.process.newcomer.reason
+        emptied.swap_disk(is_back=True)
+        emptied.start()
+        scripted.until(lambda: not emptied.is_damaged)
+        assert not emptied.refills
 
 
 def test_disk_of_an_earlier_refill_is_refilled_when_it_comes_back() -> None:
@@ -137,7 +261,9 @@ def test_random_lost_disks_with_other_faults_violate_no_invariant() -> None:
     refills = 0
     for seed in itertools.islice(seeds, SEEDS):
         profile = profile_of(seed, "damage")
-        profile = replace(profile, settings=replace(profile.settings, has_admission=True))
+        seconds = 5.0 if seed % 2 else REFILL_SECONDS
+        settings = replace(profile.settings, has_admission=True, refill_seconds=seconds)
+        profile = replace(profile, settings=settings)
         cluster = Cluster(seed, seconds=35.0, profile=profile)
         cluster.run()
         refills += sum(machine.refills for machine in cluster.machines.values())

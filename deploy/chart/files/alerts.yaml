@@ -111,6 +111,12 @@ groups:
         annotations:
           summary: "The writes of the user {{ $labels.user }} are refused, because they would fill the database"
           description: Stop the program that writes as this user. Then free space in the console, or raise quota-backend-bytes.
+      - alert: KeydeckMemberRefilled
+        expr: time() - keydeck_last_repair_timestamp_seconds{part="directory"} < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} had an empty or outdated data directory, and got the data from the other members"
+          description: Check that its volume is mounted, before you restart another member.
       - alert: KeydeckCertificateExpires
         expr: keydeck_certificate_expiry_timestamp_seconds - time() < 21 * 86400
         labels: {severity: warning}

@@ -26,7 +26,7 @@ from kvserver.errors import DamagedLog, FatalError
 from kvserver.member.applying.apply_loop import ApplyLoop
 from kvserver.membership import Member
 from kvserver.rafthttp.admission.facts import InvalidFacts, facts_of
-from kvserver.rafthttp.admission.rule import Own, find_conflict
+from kvserver.rafthttp.admission.rule import Own, find_conflict, has_run
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rpc.peers.peer_hashes import (
     APPLIED_HEADER,
@@ -131,7 +131,7 @@ class KnownHistory:
         Returns the sizes in bytes of the peer's database and of the log that it would send. Both
         are 0 if the peer is etcd. Raises `HistoryMismatch` if the peer lacks data, and
         `PeerUnreachable` if it gives no usable response."""
-        if not listed.client_urls:
+        if not has_run(listed):
             raise HistoryMismatch("this member has never run in the other members' cluster")
         cluster_id = own.facts.cluster_id
         last_key, last_value = self.last_record

@@ -32,11 +32,12 @@ from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.platform.system import BAD_SECTOR
+from kvserver.raft.errors import OutdatedCopy
 from kvserver.rafthttp.admission.facts import Facts, Stage
 from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.admission.new_term import end_term, has_quorum
 from kvserver.rafthttp.admission.newcomer import Refill
-from kvserver.rafthttp.admission.rule import Own
+from kvserver.rafthttp.admission.rule import Own, merge_highest
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.joining import members_of
 from kvserver.storage.backend.intact_rows import scan_table
@@ -143,6 +144,22 @@ class SelfRepair:
         self._replace_files(record, marker)
         write_directories(fs, directory, refill.record)
         self.log.warn("this member had an empty or outdated data directory, and is refilled")
+
+    def supersede(self, cause: OutdatedCopy) -> None:
+        """Record that this directory is an old copy, so that it asks for a refill at its next
+        start. Raises `FatalError`, and changes nothing, if the member must not repair itself."""
+        if not self.config.self_repair:
+            raise FatalError(
+                f"{cause}. Its data directory is an old copy. Start it with the latest one, or "
+                "once without --self-repair=false, so that it gets the other members' data"
+            )
+        directory = self.layout.member
+        member = read_record(self.fs, directory)
+        assert member is not None, "every start writes the record"
+        record = read_directories(self.fs, directory)
+        generations = merge_highest(record.generations, {member.member_id: record.generation + 1})
+        write_directories(self.fs, directory, record._replace(generations=generations))
+        self.log.warn("this member's data directory is an old copy", cause=str(cause))
 
     def _refuse_other_wal_directory(self, record: MemberRecord, reason: str) -> None:
         """Raise `FatalError` if --wal-dir has changed. A wrong directory looks like a lost log, and

@@ -6,6 +6,7 @@ cluster, or if the other members have let it in since they last replaced it.
 
     facts.py            what members report about their directories, and the headers for that
     rule.py             the decision about one peer, as a pure function
+    entry.py            the decisions about letting a directory in, as pure functions
     gate.py             applies the rule in a running member, and stores what it learns
     identity.py         the headers that identify a member, and their checks
     newcomer.py         asks the other members to let this member's directory in

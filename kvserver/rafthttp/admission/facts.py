@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Mapping
 from enum import Enum
+from types import MappingProxyType
 from typing import NamedTuple
 
 from kvserver.errors import KeydeckError
 from kvserver.membership.ids import format_id, parse_id
+from kvserver.platform.json_object import JsonObject
 from kvserver.storage.directory_file import DirectoryRecord
 
 DIRECTORIES_HEADER = "x-keydeck-directories"
@@ -65,6 +68,32 @@ class Facts(NamedTuple):
             DIRECTORIES_HEADER: _join({self.member_id: self.directory_id, **record.ids}),
             ADMISSION_HEADER: ";".join(fields),
         }
+
+
+class VoterState(NamedTuple):
+    """What a voter reports to a newcomer, in addition to its `Facts`. The defaults stand for etcd,
+    which reports nothing."""
+
+    term: int = 0
+    last_index: int = 0
+    is_settled: bool = True
+    """Whether the voter has its cluster's data, and no unfinished change of voters."""
+    refills: Mapping[int, int] = MappingProxyType({})
+    """See `DirectoryRecord.refills`."""
+
+    def encode(self) -> bytes:
+        return json.dumps(self._asdict() | {"refills": _join(self.refills)}).encode()
+
+    @classmethod
+    def parse(cls, body: bytes) -> VoterState:
+        """Raises `ValueError`."""
+        fields = JsonObject.parse(body)
+        return cls(
+            fields.number("term"),
+            fields.number("last_index"),
+            fields.flag("is_settled"),
+            _split(fields.text("refills")),
+        )
 
 
 def facts_of(headers: Mapping[str, str]) -> Facts:

@@ -59,6 +59,8 @@ class Gate:
         self._member_id = member_id
         self._cluster_id = cluster
         self._record = record
+        """What this member knows. It is ahead of `_stored_record` until `store` has returned, and
+        no message that has changed it may be used before that."""
         self._stored_record = record
         self._node = node
         self.membership = membership
@@ -66,6 +68,7 @@ class Gate:
         self._save = save
         self._events = events
         self._is_member = False
+        """Once true, it stays true."""
         self._peer_with_refill: Facts | None = None
         self._refusal = ""
         self._refusal_ends_at = 0.0
@@ -76,6 +79,10 @@ class Gate:
     @property
     def node(self) -> RawNode:
         return self._node()
+
+    @property
+    def wall_seconds(self) -> int:
+        return int(self._clock.wall())
 
     @property
     def stage(self) -> Stage:
@@ -114,7 +121,7 @@ class Gate:
 
     @property
     def _is_superseded(self) -> bool:
-        return self._record.generation < self._record.generations.get(self._member_id, 0)
+        return self._record.is_superseded(self._member_id)
 
     @property
     def is_closed(self) -> bool:
@@ -173,7 +180,7 @@ class Gate:
         facts = self.facts()
         ids = {**old.ids, **rule.merge_ids(facts.record.ids, reported.ids)}
         ids[self._member_id] = facts.directory_id
-        generations = rule.merge_generations(old.generations, reported.generations)
+        generations = rule.merge_highest(old.generations, reported.generations)
         if len(ids) > IDS_MAX:
             is_removed = self.membership.is_removed
             ids = {m: id_ for m, id_ in ids.items() if not is_removed(m)}
@@ -183,9 +190,22 @@ class Gate:
             if generation > old.generations.get(member, 0):
                 self._events.superseded(member)
 
+    def note_refill(self, member_id: int) -> None:
+        """Record that the member's empty directory is refilled now."""
+        refills = {**self._record.refills, member_id: self.wall_seconds}
+        self._record = self._record._replace(refills=refills)
+
+    def forget_refills(self, seconds: float) -> None:
+        """Forget the refills that are at least `seconds` old."""
+        since = self.wall_seconds - seconds
+        refills = {member: at for member, at in self._record.refills.items() if at > since}
+        self._record = self._record._replace(refills=refills)
+
     async def let_in(self, record: DirectoryRecord) -> None:
         """Continue with the `record` that the others have given this directory. Raises
         `OSError`."""
+        assert not self._record.generation, "only a refill may end a supersession"
+        assert record.generation == record.generations[self._member_id]
         await self._save(record)
         learned = self._record
         self._record = self._stored_record = record

@@ -3,12 +3,12 @@
 The newcomer takes no part in raft meanwhile. It drives all steps, so they work with etcd's
 requests too:
 
-1. Find the current members, at a leader that has a quorum. One of two voters asks the other.
+1. Find the current members, if possible at a leader that has a quorum.
 2. Ask the other voters what they know about this member.
-3. Have a majority of them store the member's next generation.
+3. Have them store the member's next generation.
 4. If the member has run before, make the others begin a new term, as a repair does.
 
-Used only on the event loop."""
+`entry.py` makes the decisions. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import NamedTuple
 
 from kvserver import guides
 from kvserver.errors import FatalError
@@ -24,13 +23,13 @@ from kvserver.limits import PEER_REDIAL_SECONDS
 from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
-from kvserver.rafthttp.admission import rule
-from kvserver.rafthttp.admission.facts import INHERITED, Facts, InvalidFacts, Stage, facts_of
+from kvserver.rafthttp.admission import entry
+from kvserver.rafthttp.admission.entry import NO_QUORUM, Answer, Cluster, NotYet, Plan
+from kvserver.rafthttp.admission.facts import Facts, InvalidFacts, Stage, VoterState, facts_of
 from kvserver.rafthttp.admission.gate import Gate
 from kvserver.rafthttp.admission.identity import Network
 from kvserver.rafthttp.admission.new_term import end_term, leads_quorum
-from kvserver.rafthttp.admission.rule import Verdict
-from kvserver.rafthttp.admission.voter import ADMISSION_PATH, GENERATION_HEADER, Testimony
+from kvserver.rafthttp.admission.voter import ADMISSION_PATH, GENERATION_HEADER
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.rafthttp.joining import members_of
 from kvserver.storage.directory_file import DirectoryRecord
@@ -39,17 +38,8 @@ RETRY_SECONDS = 0.25
 ATTEMPTS_PER_LOG_MESSAGE = 120
 QUIET_ATTEMPTS = 2
 NEW_TERM_ATTEMPTS = 20
-NO_QUORUM = (
-    "its data directory is new or outdated, and the other members have no quorum without it, so "
-    "they may lack writes. Start the other members. If most of them are lost for good, recover the "
-    "cluster from one that has the data"
-)
-NO_GENERATIONS = (
-    "it has run with another data directory, and too many other members run etcd or an earlier "
-    "release, which couldn't keep that directory out if it came back. Check --data-dir. If the "
-    "data is lost, remove this member and add it again. If the others have no quorum for that, "
-    "recover the cluster from one of them"
-)
+REFILL_SECONDS = 86_400.0
+"""For how long a refill counts towards a repeated mistake."""
 GUIDE = "recovery#a-member-waits"
 
 
@@ -67,30 +57,6 @@ class Refill(FatalError):
         """Whether the present files may have data, so that they must be kept."""
 
 
-class _NotYet(Exception):
-    """The others can't let this member in now. The message says why, and what ends that."""
-
-
-class _Answer(NamedTuple):
-    """The answer of one other voter."""
-
-    member: Member
-    facts: Facts
-    testimony: Testimony
-    listed: tuple[Member, ...]
-
-
-class _Cluster(NamedTuple):
-    """A member list, and the member that vouches for it: the leader, or the only other voter."""
-
-    members: tuple[Member, ...]
-    source: Member
-
-    @property
-    def voters(self) -> list[Member]:
-        return [member for member in self.members if not member.is_learner]
-
-
 class Newcomer:
     """Gets this member let in whenever its `Gate` says that it must be."""
 
@@ -102,6 +68,7 @@ class Newcomer:
         log: Logger,
         *,
         may_refill: bool,
+        refill_seconds: float = REFILL_SECONDS,
     ) -> None:
         """`more_urls` are tried too, in case the other members have moved."""
         self.has_waited: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -114,6 +81,7 @@ class Newcomer:
         self._more_urls = tuple(more_urls)
         self._log = log
         self._may_refill = may_refill
+        self._refill_seconds = refill_seconds
         self._reason = ""
         self._requested_generation = 0
 
@@ -131,8 +99,10 @@ class Newcomer:
             try:
                 if self._gate.needs_admission:
                     await self._ask()
+                elif self._gate.facts().record.refills:
+                    await self._forget_old_refills()
                 self._reason = ""
-            except _NotYet as cause:
+            except NotYet as cause:
                 self._reason = str(cause)
             attempts = attempts + 1 if self.reason and self.reason == previous_reason else 0
             # The first attempts often fail only because an election is in progress.
@@ -143,14 +113,27 @@ class Newcomer:
             is_member = self._gate.stage is Stage.MEMBER
             await asyncio.sleep(RETRY_SECONDS if self.reason or is_member else PEER_REDIAL_SECONDS)
 
+    async def _forget_old_refills(self) -> None:
+        """Forget them only while all voters are connected. Otherwise, a member that was refused
+        would get in by waiting."""
+        others = set(self._gate.own().voters) - {self._identity.member_id}
+        if all(self._network.active_since(voter) is not None for voter in others):
+            self._gate.forget_refills(self._refill_seconds)
+            await self._gate.store()
+
     async def _ask(self) -> None:
+        own_id = self._identity.member_id
         others = await self._other_members()
-        clusters = list(filter(None, await asyncio.gather(*map(self._cluster_of, others))))
+        found = list(filter(None, await asyncio.gather(*map(self._cluster_of, others))))
+        # There are several if members of an earlier cluster with the same ID still run.
+        clusters = [one for one in found if one.is_current or one.has_one_other_voter(own_id)]
+        if not clusters:
+            by_voters = {frozenset(one.voters): one for one in found if own_id in one.voters}
+            clusters = list(by_voters.values())
         if not clusters:
             raise _cause_among(await asyncio.gather(*map(self._ask_voter, others)))
-        # There are several if members of an earlier cluster with the same ID still run.
         for cluster in clusters[:-1]:
-            with suppress(_NotYet):
+            with suppress(NotYet):
                 return await self._enter(cluster)
         await self._enter(clusters[-1])
 
@@ -164,14 +147,17 @@ class Newcomer:
             known += chain.from_iterable(await asyncio.gather(*lists))
         return list({(m.id, m.peer_urls): m for m in known if m.id != own_id}.values())
 
-    async def _cluster_of(self, source: Member) -> _Cluster | None:
-        """Return the member list of `source`, if it leads a quorum or is the only other voter."""
+    async def _cluster_of(self, source: Member) -> Cluster | None:
+        """Return the member list of `source`, or None if it doesn't respond."""
         for url in source.peer_urls:
-            cluster = _Cluster(await self._members_at(url), source)
-            if {voter.id for voter in cluster.voters} == {source.id, self._identity.member_id}:
-                return cluster
-            if cluster.members and await leads_quorum(self._client, url):
-                return _Cluster(await self._members_at(url), source)
+            cluster = Cluster(await self._members_at(url), source, is_current=False)
+            if not cluster.members:
+                continue
+            # The only other voter can't have a quorum, so a read there would only time out.
+            is_only_other = cluster.voters == {source.id, self._identity.member_id}
+            if not is_only_other and await leads_quorum(self._client, url):
+                return Cluster(await self._members_at(url), source, is_current=True)
+            return cluster
         return None
 
     async def _members_at(self, url: str) -> tuple[Member, ...]:
@@ -182,103 +168,55 @@ class Newcomer:
                 return members
         return ()
 
-    async def _enter(self, cluster: _Cluster) -> None:
+    async def _enter(self, cluster: Cluster) -> None:
         gate = self._gate
-        own_id = self._identity.member_id
-        listed = next((member for member in cluster.members if member.id == own_id), None)
-        if listed is None:
+        if all(member.id != self._identity.member_id for member in cluster.members):
             if gate.stage in (Stage.JOINING, Stage.MEMBER):  # it belongs to no other history
                 await self._network.ask_if_removed(cluster.source)
-            raise _NotYet(
-                f"{_name(cluster.source)} doesn't list this member. Add it to the cluster"
-            )
-        is_published = bool(listed.client_urls)
-        answers = await self._ask_voters(cluster, cluster.voters)
+            raise NotYet(f"{_name(cluster.source)} doesn't list this member. Add it to the cluster")
+        voters = [member for member in cluster.members if not member.is_learner]
+        answers = await self._ask_voters(cluster, voters)
         if not gate.needs_admission:  # entries from the first leader have arrived meanwhile
             return
-        self._check(cluster, answers, is_published=is_published)
-        known = _merge(answers)
-        earlier = known.generations.get(own_id, 0)
-        if earlier and earlier == self._requested_generation:  # left by this member's last attempt
-            earlier -= 1
-        own_directory = gate.facts().directory_id
-        has_run = (
-            is_published or earlier > 0 or known.ids.get(own_id, own_directory) != own_directory
-        )
-        generation = self._requested_generation = earlier + 1
-
+        generation = self._requested_generation = self._decide(cluster, answers).record.generation
         answers = await self._ask_voters(cluster, [a.member for a in answers], generation)
-        self._check(cluster, answers, is_published=is_published)
-        known = _merge(answers)
-        directory = known.ids.get(own_id, INHERITED if has_run else own_directory)
-        record = known._replace(
-            ids={**known.ids, own_id: directory},
-            generation=generation,
-            generations={**known.generations, own_id: generation},
-        )
-        if not has_run and self._has_start_of(answers):
-            await gate.let_in(record)
+        plan = self._decide(cluster, answers)
+        if plan.keeps_files:
+            await gate.let_in(plan.record)
             self._log.info("the other members have let this member in")
             return
         lost_term = await self._end_term(cluster, answers)
-        self._check(cluster, answers, is_published=is_published)
+        plan = self._decide(cluster, answers)  # this member may have learned more meanwhile
+        if plan.record.generation != generation:  # another directory has asked, so begin again
+            return
         facts = gate.facts()
         had_data = facts.is_restored or facts.stage in (Stage.FOUNDING, Stage.MEMBER)
-        raise Refill(record, cluster.members, lost_term, had_data=had_data)
+        raise Refill(plan.record, cluster.members, lost_term, had_data=had_data)
 
-    def _check(self, cluster: _Cluster, answers: Sequence[_Answer], *, is_published: bool) -> None:
-        """Raise unless this directory may be given up for the data of the members that answered."""
-        own = self._gate.own()
-        for answer in answers:
-            decision = rule.decide(own, answer.facts)
-            if decision.verdict is Verdict.REFUSE:
-                raise _NotYet(decision.reason)
-        if own.facts.is_restored and is_published:
-            raise _NotYet(rule.UNDOES_RESTORE)
-        needed = 1 if self._is_pair(cluster) else len(cluster.voters) // 2 + 1
-        if is_published and len(_with_facts(answers)) < needed:
-            raise _NotYet(NO_GENERATIONS)
-        has_commits = own.facts.stage is Stage.MEMBER
-        if has_commits and max(a.testimony.last_index for a in answers) < self._node.committed:
-            raise _NotYet(
-                "its data directory is outdated, but has more entries than the other members. If "
-                "their data is right, replace this member"
-            )
-        if (is_published or has_commits) and not self._may_refill:
-            raise FatalError(
-                "this member has run before with another data directory, and --self-repair=false "
-                "keeps it from getting the data from the other members. Nothing was changed. Check "
-                "--data-dir, and that its volume is mounted. If the data is lost, start the member "
-                "once without that flag"
-            )
-
-    def _has_start_of(self, answers: Sequence[_Answer]) -> bool:
-        """Whether this directory is empty, or began with the same data as the others."""
-        own = self._gate.own()
-        if own.facts.stage is Stage.JOINING:
-            return True
-        digests = {answer.facts.record.digest for answer in _with_facts(answers)}
-        has_conflict = any(rule.find_conflict(own, answer.facts) for answer in answers)
-        return digests == {own.facts.record.digest} and not has_conflict
+    def _decide(self, cluster: Cluster, answers: Sequence[Answer]) -> Plan:
+        return entry.decide(
+            self._gate.own(),
+            cluster,
+            answers,
+            committed=self._node.committed,
+            requested_generation=self._requested_generation,
+            may_refill=self._may_refill,
+            wall_seconds=self._gate.wall_seconds,
+        )
 
     async def _ask_voters(
-        self, cluster: _Cluster, asked: Iterable[Member], generation: int = 0
-    ) -> list[_Answer]:
-        """Return the answers of the `asked` members. Raises `_NotYet` unless they suffice."""
+        self, cluster: Cluster, asked: Iterable[Member], generation: int = 0
+    ) -> list[Answer]:
+        """Return the answers of the `asked` members. Raises `NotYet` unless they suffice."""
         own_id = self._identity.member_id
         others = [member for member in asked if member.id != own_id]
         results = await asyncio.gather(*(self._ask_voter(m, generation) for m in others))
-        answers = [result for result in results if isinstance(result, _Answer)]
-        if self._is_pair(cluster):
-            is_enough = any(self._is_only_other_voter(answer) for answer in answers)
-        else:
-            has_source = any(answer.member.id == cluster.source.id for answer in answers)
-            is_enough = has_source and len(answers) > len(cluster.voters) // 2
-        if not is_enough:
+        answers = [result for result in results if isinstance(result, Answer)]
+        if not entry.suffices(own_id, cluster, answers):
             raise _cause_among(results)
         return answers
 
-    async def _ask_voter(self, member: Member, generation: int = 0) -> _Answer | str | None:
+    async def _ask_voter(self, member: Member, generation: int = 0) -> Answer | str | None:
         """Return the member's answer, its reason for a rejection, or None if it can't answer."""
         headers = {**self._identity.request_headers(), GENERATION_HEADER: format_id(generation)}
         for url in member.peer_urls:
@@ -291,60 +229,29 @@ class Newcomer:
                 listed = await self._members_at(url)
                 if response.status == 404:  # etcd, or a release before 0.3.0
                     facts = Facts(0, self._identity.cluster_id, Stage.UNKNOWN, DirectoryRecord({}))
-                    return _Answer(member, facts, Testimony(), listed) if listed else None
+                    return Answer(member, facts, VoterState(), listed) if listed else None
                 facts = facts_of(response.headers)
                 if facts.member_id == member.id:
-                    return _Answer(member, facts, Testimony.parse(response.body), listed)
+                    return Answer(member, facts, VoterState.parse(response.body), listed)
         return None
 
-    def _is_pair(self, cluster: _Cluster) -> bool:
-        ids = [voter.id for voter in cluster.voters]
-        return len(ids) == 2 and self._identity.member_id in ids
-
-    def _is_only_other_voter(self, answer: _Answer) -> bool:
-        """Whether the member that answered has every committed entry, because it is one of two
-        voters."""
-        voters = {member.id for member in answer.listed if not member.is_learner}
-        is_pair = voters == {answer.member.id, self._identity.member_id}
-        return is_pair and answer.testimony.is_settled
-
-    async def _end_term(self, cluster: _Cluster, answers: Sequence[_Answer]) -> int:
+    async def _end_term(self, cluster: Cluster, answers: Sequence[Answer]) -> int:
         """Return a term after which this member hasn't voted or acknowledged anything, once it is
         safe to start again after that term (spec/raft.md §5.1)."""
-        if not _with_facts(answers):  # etcd doesn't tell its term
-            raise _NotYet(NO_GENERATIONS)
-        term = max(self._node.term, *(answer.testimony.term for answer in answers))
-        if self._is_pair(cluster):  # the other voter steps down when it sees the later term
-            return term
+        term = max(self._node.term, *(answer.state.term for answer in answers))
+        if cluster.has_one_other_voter(self._identity.member_id):
+            return term  # the other voter steps down when it sees the later term
         # Without this member's facts, because the leader would reject them.
         identity = self._identity._replace(gate=None)
         for _ in range(NEW_TERM_ATTEMPTS):
             if await end_term(self._client, identity, cluster.members, term):
                 return term
             await asyncio.sleep(RETRY_SECONDS)
-        raise _NotYet(NO_QUORUM)
+        raise NotYet(NO_QUORUM)
 
 
-def _with_facts(answers: Iterable[_Answer]) -> list[_Answer]:
-    """Return the answers of the members that tell their state, and store generations."""
-    return [answer for answer in answers if answer.facts.stage is not Stage.UNKNOWN]
-
-
-def _cause_among(results: Iterable[_Answer | str | None]) -> _NotYet:
-    return _NotYet(next((result for result in results if isinstance(result, str)), NO_QUORUM))
-
-
-def _merge(answers: Iterable[_Answer]) -> DirectoryRecord:
-    """Return what the members that answered know together."""
-    known = DirectoryRecord({})
-    for answer in answers:
-        record = answer.facts.record
-        known = DirectoryRecord(
-            rule.merge_ids(known.ids, record.ids),
-            generations=rule.merge_generations(known.generations, record.generations),
-            digest=known.digest if record.digest is None else record.digest,
-        )
-    return known
+def _cause_among(results: Iterable[Answer | str | None]) -> NotYet:
+    return NotYet(next((result for result in results if isinstance(result, str)), NO_QUORUM))
 
 
 def _name(member: Member) -> str:

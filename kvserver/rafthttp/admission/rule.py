@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
+from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.rafthttp.admission.facts import FOUNDED, INHERITED, Facts, Stage
 
@@ -80,7 +81,7 @@ def decide(own: Own, peer: Facts) -> Decision:
         return Decision(
             Verdict.REFUSE, conflict, is_peer_earlier=is_earlier, is_peer_removed=is_removed
         )
-    generations = merge_generations(facts.record.generations, peer.record.generations)
+    generations = merge_highest(facts.record.generations, peer.record.generations)
     if is_superseded(facts, generations):
         return Decision(Verdict.REFILL, _superseded(facts), is_same_history=True)
     if is_superseded(peer, generations):
@@ -105,13 +106,30 @@ def find_conflict(own: Own, peer: Facts) -> str:
     return ""
 
 
+def has_run(member: Member) -> bool:
+    """Whether `member` has taken part in the cluster that lists it. Only the member itself
+    publishes its client URLs, and a restore removes them."""
+    return bool(member.client_urls)
+
+
+def is_stranger(members: Collection[int], removed: Collection[int], listed: Iterable[int]) -> bool:
+    """Whether a sender that isn't among this cluster's `members` has another history. `listed` are
+    the members that the sender knows.
+
+    Usually, this member only lags behind. But after a forced start, the sender may have joined the
+    old cluster without this member's knowledge. Directory IDs show that only if no etcd member was
+    involved. Two other facts always do: this member is alone, so no member can have been added; or
+    the sender still lists a removed member."""
+    return bool(removed) and (len(members) == 1 or any(member in removed for member in listed))
+
+
 def is_superseded(facts: Facts, generations: Mapping[int, int]) -> bool:
     """Whether a later directory of the same member was let in."""
     latest = generations.get(facts.member_id, 0)
     return facts.stage is not Stage.UNKNOWN and facts.record.generation < latest
 
 
-def merge_generations(first: Mapping[int, int], second: Mapping[int, int]) -> dict[int, int]:
+def merge_highest(first: Mapping[int, int], second: Mapping[int, int]) -> dict[int, int]:
     return {
         member: max(first.get(member, 0), second.get(member, 0)) for member in {*first, *second}
     }
@@ -167,5 +185,6 @@ def _mismatch(member: int) -> str:
         f"data directory mismatch: member {format_id(member)} has run with two different data "
         "directories, because its cluster was founded again, restored or started with "
         "--force-new-cluster. The members that know different ones can't work together. Check "
-        "--data-dir, or replace the members whose data you don't want"
+        "--data-dir, and that its volume is mounted. Otherwise, replace the members whose data you "
+        "don't want, which loses the writes that only they have"
     )

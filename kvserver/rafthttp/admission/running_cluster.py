@@ -21,6 +21,7 @@ from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.platform.url_resolution import resolve_host, resolved_url
 from kvserver.rafthttp.admission.new_term import LINEARIZABLE_READ_PATH
+from kvserver.rafthttp.admission.rule import has_run
 from kvserver.rafthttp.http_client import PeerTimedOut, PeerUnreachable
 from kvserver.rafthttp.joining import fetch, fetch_members
 from kvserver.storage.member_record import MemberRecord
@@ -63,12 +64,12 @@ def refuse_if_bootstrapped(
                 "stop that peer, and give all members empty data directories and the same "
                 "--initial-cluster and --initial-cluster-token"
             )
-        started = {member.id for member in peer.members if member.client_urls}
+        started = {member.id for member in peer.members if has_run(member)}
         if member_id in started:  # this member ran before, and has lost its vote and its log
             raise FoundingRefused(
                 f"member {format_id(member_id)} has already been bootstrapped, but has no data. "
-                "Check --data-dir. If the data is lost, start the member with "
-                "--initial-cluster-state existing, so that it gets the data from the others"
+                "Check --data-dir, and that its volume is mounted. If the data is lost, start the "
+                "member with --initial-cluster-state existing, so that it gets the others' data"
             )
         # Trust the peer's member list only if some member has started. Before that, the peer may
         # not have applied all the entries that add the initial members.

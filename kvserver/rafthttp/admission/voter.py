@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from typing import NamedTuple
-
 from kvserver.membership.ids import parse_id
-from kvserver.platform.json_object import JsonObject
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChangeType, EntryType
-from kvserver.rafthttp.admission import rule
-from kvserver.rafthttp.admission.facts import Facts, InvalidFacts, Stage, facts_of
+from kvserver.rafthttp.admission import entry, rule
+from kvserver.rafthttp.admission.facts import Facts, InvalidFacts, Stage, VoterState, facts_of
 from kvserver.rafthttp.admission.gate import Gate
 from kvserver.rafthttp.admission.identity import Network
 from kvserver.rafthttp.admission.rule import Verdict
@@ -23,22 +19,6 @@ from kvserver.transport.http_message import JSON_HEADERS, text_response
 ADMISSION_PATH = "/raft/admission"
 GENERATION_HEADER = "x-keydeck-generation"
 """Asks the voter to store this generation for the sender. Without it, nothing changes."""
-
-
-class Testimony(NamedTuple):
-    """The state of a member that lets another one in. The defaults stand for etcd, which doesn't
-    tell."""
-
-    term: int = 0
-    last_index: int = 0
-    is_settled: bool = True
-    """Whether the member has its cluster's data, and no unfinished change of voters."""
-
-    @classmethod
-    def parse(cls, body: bytes) -> Testimony:
-        """Raises `ValueError`."""
-        fields = JsonObject.parse(body)
-        return cls(fields.number("term"), fields.number("last_index"), fields.flag("is_settled"))
 
 
 async def answer_newcomer(request: HttpRequest, gate: Gate, network: Network) -> HttpResponse:
@@ -60,17 +40,25 @@ async def answer_newcomer(request: HttpRequest, gate: Gate, network: Network) ->
         # Two running copies of a member would otherwise replace each other again and again.
         return text_response(409, "it is connected to another process with this member's ID")
     if generation:
-        if all(member.id != newcomer.member_id for member in gate.membership.known_members()):
+        listed = [m for m in gate.membership.known_members() if m.id == newcomer.member_id]
+        if not listed:
             return text_response(503, "it doesn't know this member yet")
+        if rule.has_run(listed[0]) and newcomer.stage is not Stage.MEMBER:
+            own = gate.own()
+            try:  # the newcomer has checked this too, but another may have asked since
+                entry.check_repetition(newcomer.member_id, own.voters, own.facts.record.refills)
+            except entry.NotYet as cause:
+                return text_response(409, str(cause))
+            gate.note_refill(newcomer.member_id)
         gate.learn(DirectoryRecord({}, generations={newcomer.member_id: generation}))
         try:
             await gate.store_or_fail()
         except OSError as error:
             return text_response(500, f"it can't write to its disk: {error.strerror}")
     node = gate.node
-    testimony = Testimony(node.term, node.last_index, _is_settled(node))
+    state = VoterState(node.term, node.last_index, _is_settled(node), gate.facts().record.refills)
     headers = {**JSON_HEADERS, **network.identity.response_headers()}
-    return HttpResponse(200, headers, json.dumps(testimony._asdict()).encode())
+    return HttpResponse(200, headers, state.encode())
 
 
 def _is_known_directory(newcomer: Facts, own: Facts) -> bool:
@@ -87,10 +75,10 @@ def _is_settled(node: RawNode) -> bool:
     if node.is_repairing or (node.term_at(node.applied_index) or 0) <= FIRST_TERM:
         return False
     voters = node.conf_state.voters
-    for entry in node.storage.slice(node.applied_index + 1, node.last_index):
-        if entry.type == EntryType.NORMAL:
+    for unapplied in node.storage.slice(node.applied_index + 1, node.last_index):
+        if unapplied.type == EntryType.NORMAL:
             continue
-        for change in decode_conf_change(entry).as_v2().changes:
+        for change in decode_conf_change(unapplied).as_v2().changes:
             removes_voter = change.type is ConfChangeType.REMOVE_NODE and change.node_id in voters
             if removes_voter or change.type is ConfChangeType.ADD_NODE:
                 return False

@@ -14,6 +14,7 @@ import grpc
 
 from kvserver.client.stubs import REQUIRE_LEADER
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rafthttp.admission.entry import REPEATED_REFILL
 from kvserver.testing.process import polls
 from tests.support.members.clusters import SECONDS_MAX, ClusterMember
 from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, wait_until
@@ -147,14 +148,22 @@ class Site:
 
     def expect_service(self, machines: list[Machine]) -> None:
         """Raise `Violation` unless all `machines` come to serve. As a supervisor would, this
-        starts a member again that has found nobody to join."""
+        starts a member again that has found nobody to join. An empty member may be refused if
+        another was refilled."""
         for _ in polls(SECONDS_MAX, 0.1):
             self.start(*machines)
             waiting = [machine for machine in machines if not _has_leader(machine)]
-            if not waiting:
+            if all(map(self._is_rightly_refused, waiting)):
                 self.counts["checks that all members serve"] += 1
                 return self.check()
         raise Violation(f"{[machine.process.name for machine in waiting]} stay out")
+
+    def _is_rightly_refused(self, machine: Machine) -> bool:
+        others = [other.process for other in self.machines if other is not machine]
+        has_refill = any(
+            "and is refilled" in other.log_path.read_text() for other in others if other.process
+        )
+        return has_refill and is_refused_as_repetition(machine)
 
     def await_watchers(self) -> None:
         """Check each watcher once it has received a last write or an error."""
@@ -253,6 +262,11 @@ def has_started(process: ServerProcess) -> bool:
         connection.getresponse().close()
         return True
     return not process.running()
+
+
+def is_refused_as_repetition(machine: Machine) -> bool:
+    *_, last_start = machine.process.log_path.read_text().split("starting an etcd server")
+    return REPEATED_REFILL in last_start
 
 
 def _has_leader(machine: Machine) -> bool:

@@ -29,6 +29,7 @@ from tests.support.mistakes.site import (
     Machine,
     Site,
     Violation,
+    is_refused_as_repetition,
 )
 from tests.support.programs.etcd_binaries import etcd_release
 
@@ -57,7 +58,7 @@ def run_history(seed: int, directory: Path) -> Counter[str]:
     with closing(Site(directory)) as site:
         operator = Operator(site, random.Random(seed))
         try:
-            operator.run()
+            operator.run(seed)
         except Violation as violation:
             steps = "\n  ".join(operator.journal)
             raise Violation(f"seed {seed}: {violation}, after:\n  {steps}") from None
@@ -91,7 +92,7 @@ class Operator:
         self._backups: list[Backup] = []
         self._lost: LostDisk | None = None
 
-    def run(self) -> None:
+    def run(self, seed: int) -> None:
         rng = self._rng
         first = self._machines[0]
         founders = self._machines if rng.random() < 0.4 else [first]
@@ -103,6 +104,12 @@ class Operator:
             self.write()
             self.late_first_start(founders[2])
         self.grow(first)
+        # These two need a healthy cluster, so they come first.
+        if opening := {4: self.roll_out_without_volumes, 8: self.roll_back_one}.get(seed % 10):
+            self.write()
+            if len(self._site.serving) == len(self._machines):
+                opening()
+                self._site.counts[f"incidents: {opening.__name__}"] += 1
         for _ in range(INCIDENTS):
             self.write()
             if not self._backups or rng.random() < 0.5:
@@ -165,6 +172,43 @@ class Operator:
             self.start(late)
             self.write()
         self._note("start", *self._machines)
+        self._site.expect_service(self._machines)
+
+    def roll_out_without_volumes(self) -> None:
+        """Restart the members in turn with empty directories, and then mount the volumes again."""
+        first, second, third = self._rng.sample(self._machines, 3)
+        lineage = first.lineage
+        for machine in first, second:
+            self.stop(machine)
+            self._note("omit the volume of", machine)
+            shutil.move(machine.process.data_dir, f"{machine.process.data_dir}.volume")
+            self._wipe(machine)
+            _configure(machine, self._machines, EXISTING)
+            self._site.expect_service([machine])
+            self.write()
+        if not is_refused_as_repetition(second):
+            raise Violation("a majority was refilled from empty directories")
+        self.stop(first, second)
+        for machine in first, second:
+            self._wipe(machine)
+            shutil.move(f"{machine.process.data_dir}.volume", machine.process.data_dir)
+            machine.lineage = lineage
+        self._note("mount the volumes of", first, second)
+        self._site.expect_service([first, second, third])
+
+    def roll_back_one(self) -> None:
+        """Put an old copy of a directory back after a change of leader, as kubeadm does."""
+        machine = self._rng.choice(self._machines)
+        data_dir = machine.process.data_dir
+        self.stop(*self._machines)
+        self._note("copy the directory of", machine)
+        shutil.copytree(data_dir, f"{data_dir}.copy")
+        self._site.expect_service(self._machines)
+        self.write()
+        self.stop(machine)
+        self._note("roll back", machine)
+        shutil.rmtree(data_dir)
+        shutil.move(f"{data_dir}.copy", data_dir)
         self._site.expect_service(self._machines)
 
     def lose_disk(self, machine: Machine) -> None:

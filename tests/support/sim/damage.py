@@ -79,9 +79,20 @@ class Damage:
 
     def _swap_disk(self, machine: Machine) -> None:
         """Take the member's disk away, or bring back the one that it has lost."""
-        machine.swap_disk(is_back=machine.lost_disk is not None and self._rng.random() < 0.6)
+        # A second empty disk in a row would discard the one that a refused member needs.
+        is_back = machine.is_damaged or self._rng.random() < 0.6
+        if machine.lost_disk is None:
+            self._return_disk_if_refused(machine)
+        machine.swap_disk(is_back=machine.lost_disk is not None and is_back)
         seconds = self._rng.choice((0.0, 0.05, 1.0, 3.0))
         self._world.call_later(seconds, self._cluster.fabric, self._cluster.restart, machine)
+
+    def _return_disk_if_refused(self, machine: Machine) -> None:
+        """From now on, mount the member's disk again whenever the others refuse an empty one."""
+        if machine.is_refused_as_repetition:
+            machine.swap_disk(is_back=True)
+            self._cluster.restart(machine)
+        self._world.call_later(2.0, self._cluster.fabric, self._return_disk_if_refused, machine)
 
     def _fit_machines(self) -> list[Machine]:
         """Return the machines without which a majority stays intact. A member that is still

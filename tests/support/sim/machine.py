@@ -8,6 +8,7 @@ simulated.
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import json
 import random
@@ -31,11 +32,13 @@ from kvserver.membership import Membership, cluster_id, member_id
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import plan
+from kvserver.raft.errors import OutdatedCopy
 from kvserver.raft.ready import Ready
 from kvserver.raft.types import HardState, Message
+from kvserver.rafthttp.admission.entry import REPEATED_REFILL
 from kvserver.rafthttp.admission.gate import Gate
 from kvserver.rafthttp.admission.identity import Identity
-from kvserver.rafthttp.admission.newcomer import Newcomer, Refill
+from kvserver.rafthttp.admission.newcomer import REFILL_SECONDS, Newcomer, Refill
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.rpc.access import Access
@@ -104,6 +107,7 @@ class Settings:
     """Whether files are damaged, which the members must repair themselves (damage.py)."""
     has_admission: bool = False
     """Whether members check each other's data directories, and damage includes lost disks."""
+    refill_seconds: float = REFILL_SECONDS
     may_need_damaged: bool = False
     """Whether a change of members can leave the others without a majority (shapes.py)."""
     has_old_reads: bool = False
@@ -237,6 +241,16 @@ class Machine:
         self.lost_disk = present
         self.joins = self.is_damaged = True
 
+    def copy_disk(self) -> None:
+        """Stop the member, and keep a copy of its disk for `swap_disk(is_back=True)`."""
+        self.crash("its disk is copied")
+        self.lost_disk = copy.deepcopy((self.disk, self.invariants.durable.get(self.name)))
+
+    @property
+    def is_refused_as_repetition(self) -> bool:
+        newcomer = getattr(self.process, "newcomer", None)
+        return newcomer is not None and REPEATED_REFILL in newcomer.reason
+
     def latency(self) -> float:
         """Seconds that one disk operation takes."""
         return self._latencies.uniform(0.5, 1.5) * self.fsync_seconds
@@ -311,7 +325,14 @@ class Process:
     async def _get_admitted(self) -> None:
         """Do what `kvserver.app.server` and `command` do for a new or outdated directory."""
         machine, network = self.machine, self.network
-        self.newcomer = Newcomer(network.identity.gate, network, (), self.log, may_refill=True)
+        self.newcomer = Newcomer(
+            network.identity.gate,
+            network,
+            (),
+            self.log,
+            may_refill=True,
+            refill_seconds=machine.settings.refill_seconds,
+        )
         try:
             await self.newcomer.run()
         except Refill as refill:
@@ -691,6 +712,11 @@ class Process:
             self.on_death(f"finds damage: {error}")
             machine.repairing = Process(machine)
             machine.repairing.loop.create_task(machine.repairing.repair(error))
+            return
+        if machine.lost_disk and isinstance(error, OutdatedCopy):
+            self.on_death("finds that its disk is an old copy")
+            self._self_repair().supersede(error)
+            self.world.call_soon(self.fabric, machine.start)
             return
         if machine.disk_fault_due and isinstance(error, FatalError | OSError):
             self.fatal(error)
