@@ -159,13 +159,12 @@ class Applier:
     def _apply_within_quota(self, cost: int, apply: Callable[[], Result]) -> Result:
         """Apply a write of `cost` bytes, and check it against the backend quota.
 
-        A write that exceeds the quota is still applied, so that all members keep the same data. But
-        its client gets an error, and the NOSPACE alarm is activated (spec/kv.md L5)."""
+        A write that exceeds the quota still succeeds, so that all members keep the same data. The
+        member then activates the NOSPACE alarm (spec/kv.md L5)."""
         has_room = self.has_room_for(cost)
         result = apply()
         if not has_room:
             self.is_over_quota = True
-            raise errors.NoSpace
         return result
 
     # -- keys

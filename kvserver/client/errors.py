@@ -197,7 +197,7 @@ def _exception_class(code: Code, message: str, is_sent_write: bool) -> type[Call
     if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(DENIALS):
         return Denied
     is_dropped = RESPONSE_DROPPED in message or message.startswith(RESPONSE_REFUSED)
-    # A write that exceeds the quota can fail with NoSpace although it was applied (spec/kv.md L5).
+    # etcd can report NoSpace for a write that it has applied (spec/kv.md L5).
     if is_sent_write and (code in TRANSIENT_CODES or is_dropped or message == NoSpace.message):
         return OutcomeUnknown
     if code in FAILOVER_CODES or _is_from_other_server(code, message):

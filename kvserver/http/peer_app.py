@@ -38,6 +38,7 @@ from kvserver.rpc.peers.peer_hashes import (
     replay_bytes,
 )
 from kvserver.rpc.services.lease import LeaseService
+from kvserver.storage.mvcc.hash_job import frozen_hash
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import BROWSER_HEADERS, JSON_HEADERS, NOT_FOUND, text_response
 
@@ -221,7 +222,7 @@ class PeerApp:
         except ValueError:
             return text_response(400, "error unmarshalling request")
         try:
-            kv_hash = await local_store_hash(
+            kv_hash = frozen_hash(self._store, revision) or await local_store_hash(
                 self._runtime, self._store, self._sliced_reads, revision
             )
         except errors.RequestError as error:

@@ -74,20 +74,19 @@ def test_write_that_just_fits_the_quota_succeeds_without_alarm(
 
 
 @pytest.mark.parametrize(("kind", "request_", "cost"), WRITES)
-def test_write_that_exceeds_the_quota_is_applied_and_reported_as_out_of_space(
+def test_write_that_exceeds_the_quota_succeeds_and_asks_for_the_alarm(
     applier: Applier, kind: Kind, request_: Any, cost: int
 ) -> None:
     """The proposing member had space for the write, so every member must apply it."""
     set_room(applier, cost)
-    with pytest.raises(errors.NoSpace):
-        applier.apply(kind, request_, 0.0)
+    applier.apply(kind, request_, 0.0)
     assert applier.is_over_quota
     assert applier.store.revision == (1 if kind is Kind.LEASE_GRANT else 2)
     assert (applier.lessor.granted_total == 1) is (kind is Kind.LEASE_GRANT)
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_skipping_the_check_far_from_the_quota_rejects_the_same_writes_as_checking_each(
+def test_skipping_the_check_far_from_the_quota_notices_the_same_writes_as_checking_each(
     seed: int,
 ) -> None:
     """The skipping applier also gets plain requests. A batch is smaller than near_quota_bytes."""
@@ -96,10 +95,7 @@ def test_skipping_the_check_far_from_the_quota_rejects_the_same_writes_as_checki
     skipping, checking = new_applier(30_000, limits), new_applier(30_000, limits)
 
     def outcome(applier: Applier, kind: Kind, request: Any) -> Any:
-        try:
-            return applier.apply(kind, request, 0.0)[0]
-        except errors.NoSpace:
-            return errors.NoSpace
+        return applier.apply(kind, request, 0.0)[0], applier.is_over_quota
 
     skipped = []
     while not checking.is_over_quota:

@@ -169,6 +169,8 @@ class Generator:
         if self.chance(0.5):
             request.sort_order = self.rng.randint(0, 2)
             request.sort_target = self.rng.randint(0, 4)
+            if request.sort_target and request.limit > 0 and not request.sort_order:
+                request.sort_order = rpc.RangeRequest.ASCEND  # etcd errs here (spec/kv.md R10)
         request.keys_only = self.chance(0.12)
         request.count_only = self.chance(0.08)
         if self.chance(0.25):

@@ -14,7 +14,8 @@ from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend, Pair, RecordRange
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TABLES, TERM
-from kvserver.storage.mvcc.hash_scan import HashScan, RecordFilter
+from kvserver.storage.mvcc.compaction import NEVER_COMPACTED
+from kvserver.storage.mvcc.hash_scan import SEED, HashScan, KVHash, RecordFilter
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import bound_after
 from kvserver.storage.mvcc.store import Result, Store
@@ -35,9 +36,10 @@ class HashJob:
         self._store = store
         compactions = store.compactions
         compact_revision = store.compact_revision
-        # Reuse the hash that a compaction has computed, if it is for exactly this revision.
+        # Reuse the hash that a compaction has computed, if it is for exactly this revision. After a
+        # compaction at revision 0, that revision still means the current one (X7).
         self.hash = next(
-            (stored for stored in compactions.hashes if stored.revision == revision), None
+            (stored for stored in compactions.hashes if stored.revision == revision != 0), None
         )
         if self.hash is None:
             if revision > store.revision:
@@ -74,6 +76,16 @@ class HashJob:
         value, compacted, hashed = self.hash
         body = rpc_pb2.HashKVResponse(hash=value, compact_revision=compacted, hash_revision=hashed)
         return self._store.revision, body.SerializeToString()
+
+
+def frozen_hash(store: Store, revision: int) -> KVHash | None:
+    """Return the hash that a peer expects for `revision` after a compaction at revision 0, or None.
+
+    A leader that runs etcd or Keydeck 0.3.0 then takes that compaction's hash for its current one,
+    and asks its peers for revision 0. It would report the true hash as corruption (X7)."""
+    frozen = KVHash(SEED, NEVER_COMPACTED, 0)
+    is_frozen = store.compact_revision == 0 or frozen in store.compactions.hashes
+    return frozen if revision == 0 and is_frozen else None
 
 
 def _live_at(index: Index, bound: bytes) -> RecordFilter:

@@ -9,7 +9,6 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.revision import RevisionKey, bound_after, main_of, revision_key
 from kvserver.wire.key_value import create_revision_of
 
-_NONE: Final = rpc_pb2.RangeRequest.NONE
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 
@@ -65,14 +64,10 @@ class RangeQuery:
         self.target = request.sort_target
         self.descends = request.sort_order == _DESCEND
         self.filters = Filters(request) if has_filters(request) else None
-        # If the request has a sort target, but no sort order and no filters, etcd takes the first
-        # limit + 1 keys, and sorts only those. Do the same, to return the same keys (spec/kv.md
-        # R10). The extra key shows whether the response must set `more`.
-        is_in_key_order = self.target == _KEY and not self.descends
-        limits_before_sort = self.filters is None and (
-            request.sort_order == _NONE or is_in_key_order
-        )
-        self.keys_needed: int | None = self.limit + 1 if self.limit and limits_before_sort else None
+        # Only a query in key order can stop early (spec/kv.md R10). The extra key shows whether the
+        # response must set `more`.
+        can_stop = self.filters is None and self.target == _KEY and not self.descends
+        self.keys_needed: int | None = self.limit + 1 if self.limit and can_stop else None
         """The number of keys after which the query can stop, or None if it needs all keys."""
         self.wants_last = bool(
             self.limit and self.filters is None and self.target == _KEY and self.descends

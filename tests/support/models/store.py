@@ -103,9 +103,6 @@ class Model:
             (request.min_mod_revision, request.max_mod_revision, _mod),
             (request.min_create_revision, request.max_create_revision, _create),
         )
-        is_filtered = any(low or high for low, high, _ in bounds)
-        if request.sort_order == rpc_pb2.RangeRequest.NONE and not is_filtered and limit:
-            kvs = kvs[: limit + 1]  # R10
         for low, high, revision_of in bounds:  # R6
             kvs = [kv for kv in kvs if not low or revision_of(kv) >= low]
             kvs = [kv for kv in kvs if not high or revision_of(kv) <= high]
