@@ -14,10 +14,10 @@ from kvserver.client.calls import Calls
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed, Denied
 from kvserver.client.key_ranges import Text, bounds
-from kvserver.client.promotion import promote
+from kvserver.client.promotion import check_quota, promote
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.waiting import SECONDS_MAX, in_thread, result_of
+from kvserver.client.waiting import SECONDS_MAX, in_thread, monotonic, result_of
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 
@@ -36,14 +36,18 @@ class ClusterCalls(Calls):
         return await self.write(lambda s: s.cluster.MemberAdd, request)
 
     async def promote_member(self, member_id: int) -> rpc.MemberPromoteResponse:
-        """Make a learner a voter. The call fails if the learner hasn't caught up with the leader.
+        """Make a learner a voter. The call fails if the learner hasn't caught up with the leader,
+        or if its database exceeds its quota.
 
         The request goes to the leader if the leader is reachable, because etcd's followers reject
         a promotion while authentication is enabled."""
         request = rpc.MemberPromoteRequest(ID=member_id)
+        seconds = min(self._seconds, SECONDS_MAX)
+        deadline = monotonic() + seconds
+        await check_quota(self.transport, member_id, seconds)
         if self._endpoint:
             return await self.write(lambda s: s.cluster.MemberPromote, request)
-        return await promote(self.transport, request, min(self._seconds, SECONDS_MAX))
+        return await promote(self.transport, request, deadline - monotonic())
 
     async def update_member(
         self, member_id: int, peer_urls: Sequence[str]

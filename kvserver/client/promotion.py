@@ -1,4 +1,5 @@
-"""Sends the request that promotes a learner directly to the leader (spec/cluster.md §3.4).
+"""Checks that a learner is within its quota, and sends its promotion directly to the leader
+(spec/cluster.md §3.4).
 
 An etcd follower would forward the request without the caller's certificate, and in older releases
 also without the caller's token. If authentication is enabled, the leader then refuses the request,
@@ -25,6 +26,31 @@ CONNECTIONS_MAX = 10
 balancer, each connection may reach a different member."""
 
 
+def over_quota_text(name: str, size_bytes: int, quota_bytes: int) -> str:
+    """Return why a learner with this database must not be promoted, or "" if it fits the quota."""
+    if not 0 < quota_bytes <= size_bytes:
+        return ""
+    return (
+        f"{name} would stop the cluster's writes as a voter, because its database of "
+        f"{size_bytes / 2**20:,.1f} MiB exceeds its quota of {quota_bytes / 2**20:,.1f} MiB. "
+        "Restart it with a larger --quota-backend-bytes"
+    )
+
+
+async def check_quota(transport: Transport, learner_id: int, seconds: float) -> None:
+    """Raise `CallFailed` if the learner reports a database above its quota. A learner that this
+    client can't reach passes, because a tunnel may lead only to another member."""
+    listing = rpc.MemberListRequest(linearizable=True)
+    listed = await transport.read(lambda stubs: stubs.cluster.MemberList, listing, seconds)
+    learner = next((one for one in listed.members if learner_id == one.ID and one.isLearner), None)
+    if learner is None or not learner.clientURLs:
+        return
+    with ExitStack() as opened:
+        found = await _connect_to_member(transport, opened, listed, learner, seconds)
+    if found and (text := over_quota_text(learner.name, found[1].dbSize, found[1].dbSizeQuota)):
+        raise CallFailed(Code.FAILED_PRECONDITION, f"keydeck: {text}", "", was_sent=False)
+
+
 async def promote(transport: Transport, request: rpc.MemberPromoteRequest, seconds: float) -> Any:
     """Send the request once: to the leader if this client reaches it, and else to any member.
     Raises `CallFailed` if the promotion is refused, or doesn't finish within `seconds`."""
@@ -36,14 +62,10 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
     if leader is None:  # etcd's gRPC proxy lists only itself
         return await transport.write(_promote, request, deadline - monotonic())
 
-    search_seconds = min(transport.config.connect_seconds, (deadline - monotonic()) / 2)
-    endpoints = _candidates(transport.config, leader, listed.members)
     with ExitStack() as opened:
-        channel = await _connect_to_member(
-            transport, opened, endpoints, (status.header.cluster_id, leader.ID), search_seconds
-        )
-        if channel is not None:
-            return await transport.write_on(channel, _promote, request, deadline - monotonic())
+        found = await _connect_to_member(transport, opened, listed, leader, deadline - monotonic())
+        if found:
+            return await transport.write_on(found[0], _promote, request, deadline - monotonic())
     try:
         return await transport.write(_promote, request, deadline - monotonic())
     except OutcomeUnknown as failure:
@@ -61,12 +83,13 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
 async def _connect_to_member(
     transport: Transport,
     opened: ExitStack,
-    endpoints: Iterable[Endpoint],
-    ids: tuple[int, int],
-    seconds: float,
-) -> Stubs | None:
-    """Return a channel on which the member with the `ids` (cluster ID, member ID) responds, or None
-    after at most `seconds`. All channels stay open until the caller closes the stack `opened`."""
+    listed: rpc.MemberListResponse,
+    member: rpc.Member,
+    call_seconds: float,
+) -> tuple[Stubs, rpc.StatusResponse] | None:
+    """Return a channel on which `member` responds, and its status. Return None after at most half
+    of `call_seconds`. All channels stay open until the caller closes the stack `opened`."""
+    seconds = min(transport.config.connect_seconds, call_seconds / 2)
     deadline = monotonic() + seconds
     metadata = transport.metadata(signs_in=False)
     ended = Inbox[Any]()
@@ -82,27 +105,27 @@ async def _connect_to_member(
         calls[call] = channel
         call.add_done_callback(ended.put)
 
-    for endpoint in endpoints:
+    for endpoint in _candidates(transport.config, member, listed.members):
         probe(endpoint)
     while calls and (call := await ended.take(deadline)):
         channel = calls.pop(call)
         if code_of(call) is not Code.OK:
             continue
         header = call.result().header
-        if (header.cluster_id, header.member_id) == ids:
-            return channel
+        if (header.cluster_id, header.member_id) == (listed.header.cluster_id, member.ID):
+            return channel, call.result()
         if connections[channel.endpoint] < CONNECTIONS_MAX:
             probe(channel.endpoint)
     return None
 
 
 def _candidates(
-    config: ClientConfig, leader: rpc.Member, members: Iterable[rpc.Member]
+    config: ClientConfig, wanted: rpc.Member, members: Iterable[rpc.Member]
 ) -> set[Endpoint]:
-    """Return the endpoints at which the leader may be reachable: the configured endpoints, which
+    """Return the endpoints at which `wanted` may be reachable: the configured endpoints, which
     may be tunnels, and its advertised URLs."""
     urls = MemberUrls(config.endpoints, (url for member in members for url in member.clientURLs))
-    return {*config.endpoints, *urls.usable(leader.clientURLs)}
+    return {*config.endpoints, *urls.usable(wanted.clientURLs)}
 
 
 def _status(stubs: Stubs) -> Any:

@@ -258,6 +258,7 @@ def _member(
         is_learner=row.member.is_learner,
         is_healthy=is_healthy,
         has_caught_up=row.has_caught_up,
+        promotion_obstacle=row.member.promotion_obstacle,
         is_corrupt=is_corrupt,
         unhealthy_since=None if is_healthy else since.get(name, now),
         leader=status.leader_id if status else 0,

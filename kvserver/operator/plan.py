@@ -613,7 +613,7 @@ def _advance_learner(state: ClusterState) -> Step | None:
             return RemoveMember(learner.name, learner.id, why)
         if len(state.members or ()) > _target_member_count(state):
             return RemoveMember(learner.name, learner.id, "the cluster was made smaller")
-        if learner.is_healthy and learner.has_caught_up:
+        if learner.is_healthy and learner.has_caught_up and not learner.promotion_obstacle:
             return Promote(learner.name, learner.id)
         instance = state.instance(learner.name)
         if instance and instance.claim.is_outdated and not instance.claim.is_bound:
@@ -628,6 +628,8 @@ def _advance_learner(state: ClusterState) -> Step | None:
         pod = instance.pod if instance else None
         if pod and pod.problem and not (pod.may_start_empty or pod.is_terminating):
             return StopPod(learner.name, "it must join the cluster again")
+        if learner.promotion_obstacle:
+            return Wait(learner.promotion_obstacle, is_problem=True)
         is_late = _unhealthy_seconds(state, learner) > START_SECONDS_MAX
         return Wait(
             f"Waiting for {learner.name} to catch up{_missing_volume_note(instance)}",

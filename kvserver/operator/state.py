@@ -133,6 +133,7 @@ class Member:
     is_healthy: bool = True
     """Whether the member responds, knows the leader and has no CORRUPT alarm."""
     has_caught_up: bool = True
+    promotion_obstacle: str = ""
     is_corrupt: bool = False
     unhealthy_since: float | None = None
     """When the member became unhealthy, in Unix seconds."""

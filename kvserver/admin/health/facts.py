@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
+from kvserver.client.promotion import over_quota_text
+
 
 class Server(StrEnum):
     """The program that a member runs. The values are display texts."""
@@ -146,6 +148,13 @@ class Member:
     def runs_keydeck(self) -> bool:
         """Whether the member is known to run Keydeck."""
         return self.status is not None and self.status.server is Server.KEYDECK
+
+    @property
+    def promotion_obstacle(self) -> str:
+        """The explanation if this is a learner over its quota, and otherwise empty."""
+        if not (self.is_learner and self.status):
+            return ""
+        return over_quota_text(self.label, self.status.db_size_bytes, self.status.db_quota_bytes)
 
     @property
     def is_started(self) -> bool:

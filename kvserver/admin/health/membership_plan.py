@@ -334,6 +334,7 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
         *_check_leader(health),
         Check("is-learner", row.member.is_learner, f"{row.member.label} is already a voter"),
         *_check_caught_up(health, row),
+        Check("within-quota", not row.member.promotion_obstacle, row.member.promotion_obstacle),
         Check(
             "keeps-quorum",
             after.survives >= 0,

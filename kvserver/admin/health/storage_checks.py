@@ -73,7 +73,8 @@ def check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> I
 
 
 def check_stopped_users(members: Sequence[Member]) -> Iterator[Finding]:
-    for user in sorted({user for member in members for user in member.stopped_users}):
+    voters = [member for member in members if not member.is_learner]  # learners take no writes
+    for user in sorted({user for member in voters for user in member.stopped_users}):
         yield Finding(
             FindingId.USER_STOPPED,
             Severity.WARN,
@@ -145,7 +146,13 @@ def check_space(rows: Sequence[MemberHealth], alarms: Sequence[Alarm]) -> list[F
     statuses = [(row.member, row.member.status) for row in rows if row.member.status]
     for member, status in statuses:
         sizes = status.db_size_bytes, status.db_in_use_bytes, status.db_quota_bytes
-        findings += check_database(member.label, *sizes, member.reached_at, status.revision)
+        if obstacle := member.promotion_obstacle:
+            title = "Learner over its quota"
+            summary = f"The learner {member.label} is over its quota. Writes still work."
+            advice = f"Don't promote it yet: {obstacle}."
+            findings.append(Finding(FindingId.NEAR_QUOTA, Severity.WARN, title, summary, advice))
+        else:
+            findings += check_database(member.label, *sizes, member.reached_at, status.revision)
     if statuses and not findings:
         largest = _mebibytes(max(status.db_size_bytes for _, status in statuses))
         return [

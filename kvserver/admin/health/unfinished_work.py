@@ -25,7 +25,7 @@ def check_learners(health: Health) -> Iterator[Finding]:
     """Report learners that are ready to be promoted."""
     for row in health.rows:
         member = row.member
-        if member.is_learner and row.is_dependable:
+        if member.is_learner and row.is_dependable and not member.promotion_obstacle:
             yield Finding(
                 FindingId.LEARNER_NOT_PROMOTED,
                 Severity.WARN,

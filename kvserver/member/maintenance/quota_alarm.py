@@ -6,10 +6,14 @@ its file grows faster than compactions free space. The file can then exceed the 
 cluster's data fits, and an alarm would block all writes needlessly.
 
 So the member ignores the quota during a replay; the other members still enforce it. Afterwards, it
-"reclaims" space if necessary: it finishes its compactions and defragments."""
+"reclaims" space if necessary: it finishes its compactions and defragments.
+
+A learner never raises the alarm, because it must not be able to stop the voters' writes. It logs a
+warning instead, and keeps applying entries."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
@@ -28,6 +32,8 @@ from kvserver.member.runtime import Runtime
 from kvserver.proto import rpc_pb2
 
 C = TypeVar("C")
+LEARNER_CHECK_SECONDS = 60.0
+"""How long a learner that is over its quota waits before it reclaims space and warns again."""
 
 
 class QuotaAlarm:
@@ -49,6 +55,8 @@ class QuotaAlarm:
         self._applier = applier
         self._proposals = proposals
         self._log = runtime.log
+        self._clock = runtime.clock
+        self._learner_warned_at = -math.inf
         self._free_bytes_min = runtime.limits.defrag_free_bytes_min
         self._defragmenter = defragmenter
         self._storage = storage
@@ -67,6 +75,11 @@ class QuotaAlarm:
     @property
     def _is_active(self) -> bool:
         return (self.member_id, rpc_pb2.NOSPACE) in self._applier.alarms.pairs()
+
+    @property
+    def _is_voter(self) -> bool:
+        member = self._applier.membership.get(self.member_id)
+        return member is not None and not member.is_learner
 
     def check_call(self, cost_bytes: int, call: C, identify: Callable[[C], Identity]) -> Identity:
         """Run `check` for the user of `call`, and return that user's identity. As in etcd, a full
@@ -89,8 +102,16 @@ class QuotaAlarm:
             raise errors.NoSpace
 
     def activate(self) -> None:
-        """Propose the NOSPACE alarm, unless such a proposal is pending."""
-        if not self._is_proposal_pending:
+        """Propose the NOSPACE alarm, unless such a proposal is pending or this is a learner."""
+        if not self._is_voter:
+            self._learner_warned_at = self._clock.monotonic()
+            self._log.warn(
+                "this learner's database exceeds its quota; restart it with a larger "
+                "--quota-backend-bytes before you promote it, or it will stop the cluster's writes",
+                quota_bytes=self._applier.quota_bytes,
+                **database_sizes(self._storage.backend),
+            )
+        elif not self._is_proposal_pending:
             self._log.warn("database space exceeded", quota_bytes=self._applier.quota_bytes)
             self._owns_alarm = True
             self._propose(rpc_pb2.AlarmRequest.ACTIVATE)
@@ -169,6 +190,10 @@ class QuotaAlarm:
         A follower first tries to make room. After a pause, it applies many entries at once, and its
         file grows faster than it is compacted. An alarm would then block writes in the whole
         cluster, although the data fits."""
+        if not self._is_voter and (
+            self._clock.monotonic() < self._learner_warned_at + LEARNER_CHECK_SECONDS
+        ):
+            return
         if is_leader or not self._may_be_bloated():
             self.activate()
         elif not self._is_reclaiming:
@@ -198,7 +223,7 @@ class QuotaAlarm:
             self._reclaimed()
 
     def _reclaimed(self) -> None:
-        is_exceeded = self._has_write_over_quota
+        is_exceeded = self._has_write_over_quota or not self._is_voter
         self._has_write_over_quota = False
         self._is_reclaiming = False
         self._applier.is_quota_suspended = self.is_replaying
