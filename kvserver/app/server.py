@@ -360,10 +360,12 @@ class MemberServer:
             self._log,
             may_refill=config.self_repair,
         )
+        receiver = self._services.snapshot_receiver
 
         def progress() -> RepairProgress:
+            reason = newcomer.reason or receiver.shortage(self._core.member.node.applied_index)
             return self._repair_progress()._replace(
-                is_repairing=is_repairing or bool(newcomer.reason), waiting_reason=newcomer.reason
+                is_repairing=is_repairing or bool(reason), waiting_reason=reason
             )
 
         app = RepairApp(self._recovered.member_id, progress)
@@ -376,7 +378,7 @@ class MemberServer:
             self._admission = self._loop.create_task(self._run_newcomer(newcomer))
             if not is_repairing:  # /livez and /metrics don't wait for a quorum
                 await self._listeners.listen_to_monitoring(self._services.monitoring)
-                await self.wait(published, newcomer.has_waited)
+                await self.wait(published, newcomer.has_waited, receiver.has_lacked_space)
                 if not published.done():
                     client_ports = self._listeners.repairing(app, has_metrics=False)
                     await status.enter_async_context(client_ports)
@@ -398,8 +400,9 @@ class MemberServer:
     def _repair_progress(self) -> RepairProgress:
         node = self._core.member.node
         stats = self._core.network.stats.values()
+        discarded_bytes = self._services.snapshot_receiver.discarded_bytes
         return RepairProgress(
-            received_bytes=sum(peer.received_bytes for peer in stats),
+            received_bytes=sum(peer.received_bytes for peer in stats) - discarded_bytes,
             pending_entries=max(node.last_replayed_index, node.committed) - node.applied_index,
         )
 

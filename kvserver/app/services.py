@@ -145,7 +145,7 @@ class Services:
         self._bcrypt_cost = core.bcrypt_cost
         self._log = deps.log
 
-        self._snapshot_receiver = self._make_snapshot_receiver(deps, layout)
+        self.snapshot_receiver = self._make_snapshot_receiver(deps, layout)
         self._free_space = FreeSpace(deps.scheduler, deps.fs, layout, core.storage.backend)
         self._password_hasher = PasswordHasher(deps.loop)
         self._turns = Turns(deps.scheduler, core.member.main_loop.step_peer_messages)
@@ -181,7 +181,7 @@ class Services:
     def stop_peers(self) -> None:
         """End the communication with other members."""
         self.corruption.stop()
-        self._snapshot_receiver.stop()
+        self.snapshot_receiver.stop()
         self._network.stop()
 
     def stop(self) -> None:
@@ -325,6 +325,7 @@ class Services:
             self._interceptor,
             self._access,
             self.member_changes,
+            self.snapshot_receiver,
             health if stops_on_defragment else None,
         )
 
@@ -470,7 +471,7 @@ class Services:
 
     def _make_peer_app(self) -> PeerApp:
         member = self._member
-        raft = RaftHttp(self._network, self._snapshot_receiver, self._clock)
+        raft = RaftHttp(self._network, self.snapshot_receiver, self._clock)
         return PeerApp(
             member.runtime,
             member.node,
@@ -608,7 +609,7 @@ class Services:
         server_metrics.register_settings(registry, self._config)
         server_metrics.register_log(registry, self._log)
         storage_metrics.register_disk(
-            registry, storage, member.defragmenter, self._snapshot_receiver
+            registry, storage, member.defragmenter, self.snapshot_receiver
         )
         storage_metrics.register_free_space(registry, self._free_space)
         storage_metrics.register_reserve(registry, member.reserve)

@@ -193,8 +193,6 @@ def match_members(
     resolve to the same address count as equal."""
     listed = ",".join(f"{format_id(m.id)}={'+'.join(m.peer_urls)}" for m in members)
     prefix = f"error validating peerURLs {{{listed}}}"
-    if len(cluster) != len(members):
-        raise FatalError(f"{prefix}: member count is unequal")
 
     def resolved(urls: Iterable[str]) -> list[str]:
         return sorted(resolved_url(url, resolve) for url in urls)
@@ -209,6 +207,9 @@ def match_members(
                 return listed_name
         return None
 
+    if len(cluster) != len(members):
+        advice = _count_advice(name, {member: name_of(member) for member in members})
+        raise FatalError(f"{prefix}: member count is unequal. {advice}")
     local_id = 0
     for member in members:
         listed_name = name_of(member)
@@ -222,3 +223,19 @@ def match_members(
             local_id = member.id
     assert local_id, "one of the members must match this member's name"
     return JoinedCluster(local_id, cluster_id, members)
+
+
+def _count_advice(name: str, listed_names: Mapping[Member, str | None]) -> str:
+    """Return what lets the member `name` join. `listed_names` has each member of the cluster, with
+    its name in --initial-cluster."""
+    if name not in listed_names.values():
+        return (
+            "The cluster has no member with this member's peer URL: add it with `kvctl member "
+            "add`, and start it with the settings that this prints"
+        )
+    entries = []
+    for member, listed_name in listed_names.items():
+        is_unique = member.name not in ("", name)  # a replaced member may have the same name
+        label = listed_name or (member.name if is_unique else format_id(member.id))
+        entries += [f"{label}={url}" for url in member.peer_urls]
+    return f"Start this member with --initial-cluster={','.join(entries)}"

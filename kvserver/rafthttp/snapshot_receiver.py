@@ -19,15 +19,16 @@ writes to LMDB in short steps (member/disk/flush_thread.py)."""
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import re
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvserver.errors import FatalError, KeydeckError
-from kvserver.limits import FLUSH_BYTES_MAX, SNAPSHOT_READ_BYTES
+from kvserver.limits import FLUSH_BYTES_MAX, SNAPSHOT_DISK_RESERVE_BYTES, SNAPSHOT_READ_BYTES
 from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.ids import format_id
 from kvserver.membership.legacy_image import decode_legacy_image, store_legacy_membership
@@ -55,7 +56,7 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image
-from kvserver.storage.datadir import DataDir, make_room
+from kvserver.storage.datadir import DISK_FULL, DataDir, make_room
 from kvserver.storage.filesystem import FileSystem, require_space
 from kvserver.storage.mvcc.index_builder import IndexBuilder, ReceivedIndex
 from kvserver.transport import HttpRequest, HttpResponse
@@ -79,6 +80,14 @@ class Flusher(Protocol):
     """The interface of the flush thread."""
 
     def submit(self, job: Job, done: Callable[[Job], None]) -> None: ...
+
+
+class _Shortage(NamedTuple):
+    """The sizes of the snapshot at the raft `index`, for which the disk was too small."""
+
+    index: int = 0
+    database_bytes: int = 0
+    needed_bytes: int = 0
 
 
 class _NonFatalFlush:
@@ -176,11 +185,25 @@ class SnapshotReceiver:
         self._running = RunningTransfers()
         self._lock = asyncio.Lock()
         self._transfer_number = 0
+        self._shortage = _Shortage()
+        self.has_lacked_space: asyncio.Future[None] = self._loop.create_future()
+        self.discarded_bytes = 0
+        """The bytes that failed transfers have added to the peers' statistics."""
         self.flush_seconds = Histogram(exponential(0.001, 2, 14))
         """The time to write and sync each part of a received database."""
 
     def stop(self) -> None:
         self._thread.shutdown(wait=False)
+
+    def shortage(self, applied_index: int) -> str:
+        """Return how much disk space this member needs to catch up, or "" if it lacks none."""
+        if applied_index >= self._shortage.index:
+            return ""
+        return (
+            "the disk is too small for the leader's database: enlarge it or delete other files, "
+            f"until {math.ceil(self._shortage.needed_bytes / 1e6):,} MB are free in "
+            f"{self._directory}; the member then continues by itself"
+        )
 
     async def receive(self, request: HttpRequest) -> HttpResponse:
         """Receive and store a database snapshot from the leader, then pass its message to raft.
@@ -195,7 +218,9 @@ class SnapshotReceiver:
             raise PeerRequestRejected(500, "failed to process raft message")
         snapshot = message.snapshot
         assert snapshot is not None
-        stats = network.stats_of(message.from_).received
+        peer = network.stats_of(message.from_)
+        bytes_before = peer.received_bytes
+        stats = peer.received
         started = self._loop.time()
         stats.begin()
         is_received = False
@@ -204,16 +229,20 @@ class SnapshotReceiver:
                 await self._store(request, body, message.from_, snapshot)
             is_received = True
         except (OSError, FatalError) as error:
-            self._log.error(
-                "cannot store the leader's database; the leader will send it again",
-                error=str(error),
-                advice="If the disk is full, enlarge it or free some space",
-            )
             root = os.path.dirname(os.path.dirname(self._directory))
             make_room(self._fs, DataDir.at(root), error, self._log)
+            size_bytes = peer.received_bytes - bytes_before
             # Discard the rest of the body: the sender may read the response only after sending it.
-            while await body.read(SNAPSHOT_READ_BYTES):
-                pass
+            while data := await body.read(SNAPSHOT_READ_BYTES):
+                size_bytes += len(data)
+            reason = str(error)
+            if DISK_FULL.search(reason):
+                if request.path == ROWS_PATH:
+                    size_bytes = _announced_bytes(request)
+                reason = await self._note_shortage(snapshot.index, size_bytes)
+            self._log.error(
+                "cannot store the leader's database; the leader will send it again", error=reason
+            )
             await asyncio.sleep(RETRY_SECONDS)
             raise KeydeckError(str(error)) from None
         except (KeydeckError, asyncio.CancelledError) as error:
@@ -225,14 +254,37 @@ class SnapshotReceiver:
             raise
         finally:
             stats.end(is_received, self._loop.time() - started)
+            if not is_received:
+                self.discarded_bytes += peer.received_bytes - bytes_before
         network.check_sender(message.from_)  # the sender may have been removed meanwhile
         network.receive(message)
         cluster = format_id(network.identity.cluster_id)
         return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
 
+    async def _note_shortage(self, index: int, database_bytes: int) -> str:
+        """Record that the disk was too small for a database, and return the explanation."""
+        needed_bytes = database_bytes + SNAPSHOT_DISK_RESERVE_BYTES
+        if needed_bytes <= await self._in_thread(self._fs.free_bytes, self._directory):
+            needed_bytes += database_bytes  # etcd's database can double when it is converted
+        self._shortage = _Shortage(index, database_bytes, needed_bytes)
+        if not self.has_lacked_space.done():
+            self.has_lacked_space.set_result(None)
+        return self.shortage(0)
+
+    async def _check_shortage(self) -> None:
+        """Raise `OSError` instead of filling the disk again. A first attempt is never refused,
+        because the copy can be smaller than the leader's database."""
+        _, database_bytes, needed_bytes = self._shortage
+        if needed_bytes <= await self._in_thread(self._fs.free_bytes, self._directory):
+            self._shortage = _Shortage()
+        else:
+            await self._in_thread(require_space, self._fs, self._directory, database_bytes)
+
     async def _store(
         self, request: HttpRequest, body: BodyReader, sender: int, snapshot: Snapshot
     ) -> None:
+        if self._shortage.index:
+            await self._check_shortage()
         self._transfer_number += 1
         started = self._loop.time()
         stats = self._network.stats_of(sender)

@@ -6,6 +6,7 @@ reports them: the console raises no alerts, and the operator ignores them."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from urllib.parse import urlsplit
 
@@ -18,6 +19,7 @@ from kvserver.platform.url_resolution import is_on_network, resolve_host, resolv
 
 FORCED = "keydeck_force_new_cluster_enabled"
 PEER_URL = "keydeck_advertised_peer_url"
+DEFAULT_PEER_URL = "http://localhost:2380"
 CLIENT_URL_ADVICE = "Restart it with its own address and scheme in --advertise-client-urls."
 
 
@@ -49,11 +51,13 @@ def check_flags(member: Member, metrics: Metrics, member_count: int) -> Iterator
             "Restart it without this flag.",
             members=(member,),
         )
-    # A member that has data doesn't need --initial-advertise-peer-urls. So the flag's default,
-    # localhost, isn't reported as a mistake.
+    # A member that has data doesn't need --initial-advertise-peer-urls, so the flag's default isn't
+    # a mistake. Neither is a local URL of a member without peers.
     given = [labels["url"] for labels, _ in metrics.values(PEER_URL)]
-    if any(map(_is_remote, given)) and not _have_common_url(given, member.peer_urls):
-        yield _wrong_peer_url(member, f"it was started with {', '.join(given)}")
+    matters = any(map(_is_remote, given)) or (member_count > 1 and given != [DEFAULT_PEER_URL])
+    if given and matters and not _have_common_url(given, member.peer_urls):
+        urls = ",".join(given)
+        yield _wrong_peer_url(member, f"it was started with {urls}", shlex.quote(urls))
 
 
 def check_urls(members: Sequence[Member]) -> Iterator[Finding]:
@@ -102,14 +106,15 @@ def _client_url_problem(member: Member, others: Sequence[Member]) -> str:
     return ""
 
 
-def _wrong_peer_url(member: Member, problem: str) -> Finding:
+def _wrong_peer_url(member: Member, problem: str, url: str = "URL") -> Finding:
     return Finding(
         FindingId.WRONG_PEER_URL,
         Severity.WARN,
         "Wrong peer URL",
         f"{member.label} has the peer URL {', '.join(member.peer_urls)}, but {problem}.",
         "Check its --listen-peer-urls and --initial-advertise-peer-urls. Flags don't change the "
-        f"member list. To change it, run `kvctl member update {member.hex_id} --peer-urls URL`.",
+        "member list. If the list is outdated, run "
+        f"`kvctl member update {member.hex_id} --peer-urls {url}`.",
         members=(member,),
     )
 

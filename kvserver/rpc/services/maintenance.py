@@ -22,6 +22,7 @@ from kvserver.member.sliced_reads import SlicedReads
 from kvserver.membership import Member, Membership
 from kvserver.proto import rpc_pb2
 from kvserver.raft.rawnode import RawNode
+from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rpc.access import Access
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
@@ -55,6 +56,7 @@ class MaintenanceService:
         interceptor: Interceptor,
         access: Access,
         changes: MemberChanges,
+        receiver: SnapshotReceiver,
         health: HealthService | None = None,
     ) -> None:
         """Create the service. `health` is set to NOT_SERVING during a defragmentation."""
@@ -73,6 +75,7 @@ class MaintenanceService:
         self._interceptor = interceptor
         self._access = access
         self._changes = changes
+        self._receiver = receiver
         self._health = health
         self._defragment_calls: list[AnyCall] = []
         self._tasks = CallTasks()
@@ -128,6 +131,8 @@ class MaintenanceService:
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
         if self._storage.appender.write_seconds > self._runtime.request_timeout_seconds:
             yield errors.DISK_STALLED
+        if shortage := self._receiver.shortage(self._node.applied_index):
+            yield shortage
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
         """Defragment the database without blocking other requests. If a defragmentation is already
