@@ -156,25 +156,20 @@ class Applier:
         file_bytes = self._backend.size_bytes + self._backend.pending_bytes
         return file_bytes - self.excused_bytes + cost < self.quota_bytes
 
-    def _apply_within_quota(self, cost: int, apply: Callable[[], Result]) -> Result:
-        """Apply a write of `cost` bytes, and check it against the backend quota.
-
-        A write that exceeds the quota still succeeds, so that all members keep the same data. The
-        member then activates the NOSPACE alarm (spec/kv.md L5)."""
-        has_room = self.has_room_for(cost)
-        result = apply()
-        if not has_room:
+    def _check_quota(self, cost: int) -> None:
+        """Note if a write of `cost` bytes exceeds the quota. The write still succeeds, so that all
+        members keep the same data, and the NOSPACE alarm follows it (spec/kv.md L5)."""
+        if not self.has_room_for(cost):
             self.is_over_quota = True
-        return result
 
     # -- keys
 
     def _put(self, request: rpc_pb2.PutRequest | PlainPut, now: float) -> Result:
         if self.alarms.has_nospace:
             raise errors.NoSpace
-        if not self.is_near_quota:
-            return self.store.put(request)
-        return self._apply_within_quota(put_cost(request), lambda: self.store.put(request))
+        if self.is_near_quota:
+            self._check_quota(put_cost(request))
+        return self.store.put(request)
 
     def _delete_range(self, request: rpc_pb2.DeleteRangeRequest, now: float) -> Result:
         return self.store.delete_range(request)
@@ -182,16 +177,11 @@ class Applier:
     def _txn(
         self, request: rpc_pb2.TxnRequest | PlainTxn, is_awaited: bool, choice: Choice | None
     ) -> Result:
-        if not self.is_near_quota and not self.alarms.has_nospace:
-            return self._run_txn(request, is_awaited, choice)
-        cost = txn_cost(request)
-        if cost > 0 and self.alarms.has_nospace:
-            raise errors.NoSpace
-        return self._apply_within_quota(cost, lambda: self._run_txn(request, is_awaited, choice))
-
-    def _run_txn(
-        self, request: rpc_pb2.TxnRequest | PlainTxn, is_awaited: bool, choice: Choice | None
-    ) -> Result:
+        if self.is_near_quota or self.alarms.has_nospace:
+            cost = txn_cost(request)
+            if cost > 0 and self.alarms.has_nospace:
+                raise errors.NoSpace
+            self._check_quota(cost)
         if isinstance(request, PlainTxn):
             return run_plain_txn(self.store, request, is_awaited=is_awaited)
         if choice is None:
@@ -215,14 +205,11 @@ class Applier:
     def _lease_grant(self, request: rpc_pb2.LeaseGrantRequest, now: float) -> Result:
         if self.alarms.has_nospace:
             raise errors.NoSpace
-
-        def grant() -> Result:
-            ttl = self.lessor.grant(request.ID, request.TTL, now)
-            self._save_lease(request.ID)
-            body = rpc_pb2.LeaseGrantResponse(ID=request.ID, TTL=ttl).SerializeToString()
-            return self.store.revision, body
-
-        return self._apply_within_quota(LEASE_COST_BYTES, grant)
+        self._check_quota(LEASE_COST_BYTES)
+        ttl = self.lessor.grant(request.ID, request.TTL, now)
+        self._save_lease(request.ID)
+        body = rpc_pb2.LeaseGrantResponse(ID=request.ID, TTL=ttl).SerializeToString()
+        return self.store.revision, body
 
     def _lease_revoke(self, request: rpc_pb2.LeaseRevokeRequest, now: float) -> Result:
         keys = self.lessor.revoke(request.ID)

@@ -25,7 +25,7 @@ import re
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from kvserver.errors import FatalError, KeydeckError
 from kvserver.limits import FLUSH_BYTES_MAX, SNAPSHOT_DISK_RESERVE_BYTES, SNAPSHOT_READ_BYTES
@@ -80,14 +80,6 @@ class Flusher(Protocol):
     """The interface of the flush thread."""
 
     def submit(self, job: Job, done: Callable[[Job], None]) -> None: ...
-
-
-class _Shortage(NamedTuple):
-    """The sizes of the snapshot at the raft `index`, for which the disk was too small."""
-
-    index: int = 0
-    database_bytes: int = 0
-    needed_bytes: int = 0
 
 
 class _NonFatalFlush:
@@ -185,7 +177,9 @@ class SnapshotReceiver:
         self._running = RunningTransfers()
         self._lock = asyncio.Lock()
         self._transfer_number = 0
-        self._shortage = _Shortage()
+        self._lacking_index = 0
+        """The raft index of the last snapshot if the disk was too small for it, and otherwise 0."""
+        self._lacking_bytes = 0
         self.has_lacked_space: asyncio.Future[None] = self._loop.create_future()
         self.discarded_bytes = 0
         """The bytes that failed transfers have added to the peers' statistics."""
@@ -197,12 +191,12 @@ class SnapshotReceiver:
 
     def shortage(self, applied_index: int) -> str:
         """Return how much disk space this member needs to catch up, or "" if it lacks none."""
-        if applied_index >= self._shortage.index:
+        if applied_index >= self._lacking_index:
             return ""
+        megabytes = math.ceil((self._lacking_bytes + SNAPSHOT_DISK_RESERVE_BYTES) / 1e6)
         return (
-            "the disk is too small for the leader's database: enlarge it or delete other files, "
-            f"until {math.ceil(self._shortage.needed_bytes / 1e6):,} MB are free in "
-            f"{self._directory}; the member then continues by itself"
+            f"too little space for the leader's database: {megabytes:,} MB must be free in "
+            f"{self._directory}; enlarge the disk or delete other files, and the member continues"
         )
 
     async def receive(self, request: HttpRequest) -> HttpResponse:
@@ -230,21 +224,25 @@ class SnapshotReceiver:
             is_received = True
         except (OSError, FatalError) as error:
             root = os.path.dirname(os.path.dirname(self._directory))
-            make_room(self._fs, DataDir.at(root), error, self._log)
+            has_made_room = make_room(self._fs, DataDir.at(root), error, self._log)
             size_bytes = peer.received_bytes - bytes_before
             # Discard the rest of the body: the sender may read the response only after sending it.
             while data := await body.read(SNAPSHOT_READ_BYTES):
                 size_bytes += len(data)
             reason = str(error)
-            if DISK_FULL.search(reason):
-                if request.path == ROWS_PATH:
-                    size_bytes = _announced_bytes(request)
-                reason = await self._note_shortage(snapshot.index, size_bytes)
+            if DISK_FULL.search(reason) and not has_made_room:
+                # etcd announces no size, and its database can double when it is converted.
+                is_announced = request.path == ROWS_PATH
+                self._lacking_bytes = _announced_bytes(request) if is_announced else 2 * size_bytes
+                self._lacking_index = snapshot.index
+                reason = self.shortage(0)
+                if not self.has_lacked_space.done():
+                    self.has_lacked_space.set_result(None)
             self._log.error(
                 "cannot store the leader's database; the leader will send it again", error=reason
             )
             await asyncio.sleep(RETRY_SECONDS)
-            raise KeydeckError(str(error)) from None
+            raise KeydeckError(reason) from None
         except (KeydeckError, asyncio.CancelledError) as error:
             self._log.warn(
                 "failed to receive a database snapshot",
@@ -261,30 +259,13 @@ class SnapshotReceiver:
         cluster = format_id(network.identity.cluster_id)
         return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
 
-    async def _note_shortage(self, index: int, database_bytes: int) -> str:
-        """Record that the disk was too small for a database, and return the explanation."""
-        needed_bytes = database_bytes + SNAPSHOT_DISK_RESERVE_BYTES
-        if needed_bytes <= await self._in_thread(self._fs.free_bytes, self._directory):
-            needed_bytes += database_bytes  # etcd's database can double when it is converted
-        self._shortage = _Shortage(index, database_bytes, needed_bytes)
-        if not self.has_lacked_space.done():
-            self.has_lacked_space.set_result(None)
-        return self.shortage(0)
-
-    async def _check_shortage(self) -> None:
-        """Raise `OSError` instead of filling the disk again. A first attempt is never refused,
-        because the copy can be smaller than the leader's database."""
-        _, database_bytes, needed_bytes = self._shortage
-        if needed_bytes <= await self._in_thread(self._fs.free_bytes, self._directory):
-            self._shortage = _Shortage()
-        else:
-            await self._in_thread(require_space, self._fs, self._directory, database_bytes)
-
     async def _store(
         self, request: HttpRequest, body: BodyReader, sender: int, snapshot: Snapshot
     ) -> None:
-        if self._shortage.index:
-            await self._check_shortage()
+        # Don't fill the disk again. A first attempt isn't checked, because the copy can be smaller.
+        if self._lacking_index:
+            await self._in_thread(require_space, self._fs, self._directory, self._lacking_bytes)
+            self._lacking_index = 0
         self._transfer_number += 1
         started = self._loop.time()
         stats = self._network.stats_of(sender)

@@ -79,7 +79,11 @@ def test_new_member_finds_itself_in_the_member_list_by_its_peer_urls() -> None:
 @pytest.mark.parametrize(
     ("cluster", "text"),
     [
-        ({"b": ("http://b:1",)}, "member count is unequal"),
+        ({"b": ("http://b:3",)}, "member count is unequal.*kvctl member add"),
+        (
+            {"b": ("http://b:1", "http://b:2")},
+            r"count is unequal.* --initial-cluster=\w+=http://a:1,b=http://b:1,b=http://b:2$",
+        ),
         (
             {"a": ("http://a:1",), "b": ("http://b:3",)},
             r"PeerURLs: no match found for existing member \(2, \[http://b:1 http://b:2\]",

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvserver import errors
 from kvserver.apply.alarms import Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier

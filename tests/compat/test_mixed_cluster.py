@@ -241,6 +241,24 @@ OUR_CHECKS = (*CHECKS, "--feature-gates=CompactHashCheck=true", "--compact-hash-
 CHECKED = "finished periodic corruption check"
 
 
+def test_etcd_leader_raises_no_alarm_after_a_compaction_at_revision_0(
+    tmp_path: Path, etcd: tuple[str, ...]
+) -> None:
+    """etcd then compares a hash that covers no records (spec/kv.md X7)."""
+    with cluster_of(tmp_path, etcd, KEYDECK_COMMAND, flags=CHECKS) as cluster:
+        leader = cluster[0]
+        cluster.lead(leader)
+        leader.kv.Compact(rpc.CompactionRequest(physical=True), timeout=30)
+        leader.put(b"k", b"v")
+
+        def checks() -> int:
+            return leader.process.log(10**6).count("finished peer corruption check")
+
+        before = checks()
+        wait_until(lambda: checks() > before + 1, 30, "two checks")
+        leader.put_once(b"k", b"w")
+
+
 @pytest.mark.parametrize("joiner_is_ours", [True, False])
 def test_keydeck_and_etcd_can_each_join_and_lead_a_loaded_cluster_of_the_other(
     tmp_path: Path, etcd: tuple[str, ...], joiner_is_ours: bool

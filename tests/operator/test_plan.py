@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from math import inf
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from kvserver.operator import steps
 from kvserver.operator.images import evaluate_image
 from kvserver.operator.plan import disagreement, plan, recovery_refusal, serving
-from kvserver.operator.state import Pod, Recovery
+from kvserver.operator.state import Member, Pod, Recovery
 from kvserver.operator.steps import Step, Wait
 from kvserver.raft.errors import DIVERGED
 from tests.operator.histories import settle
@@ -322,6 +323,15 @@ def test_learner_that_failed_to_join_gets_another_image_on_a_new_volume() -> Non
     world.image = ETCD
     settle(world)
     assert step.name not in world.cluster.members
+
+
+def test_learner_over_its_quota_is_not_promoted(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = settled(1)
+    world.replicas = 2
+    monkeypatch.setattr("tests.operator.world.Member", partial(Member, promotion_obstacle="full"))
+    taken = [world.tick() for _ in range(30)]
+    assert not any(isinstance(step, steps.Promote) for step in taken)
+    assert taken[-1] == Wait("full", is_problem=True)
 
 
 def test_recovery_runs_once_although_the_request_stays() -> None:

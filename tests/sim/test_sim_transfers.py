@@ -4,6 +4,7 @@ streams, threads and files that fail (spec/peer.md §4.2). See also schedules.py
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -367,3 +368,18 @@ def test_receiver_without_room_keeps_running_and_both_sides_log_the_cause(
     failpoints.disarm_all()
     wait_until_caught_up(scripted, process.name)
     assert process.machine.process is process
+
+
+def test_receiver_with_a_small_disk_names_the_space_and_continues_when_it_has_that_much(
+    scripted: Scripted,
+) -> None:
+    process = lag(scripted)
+    fs = process.machine.disk.fs
+    fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
+    scripted.run(20.0)
+    lines = "\n".join(scripted.world.lines or ())
+    assert lines.count("cannot store the leader's database") > 1
+    assert lines.count("receiving a database snapshot") == 1  # the disk isn't filled again
+    [megabytes] = set(re.findall(r"(\d+) MB must be free", lines))
+    fs.capacity += int(megabytes) * 10**6 - fs.free_bytes("/")
+    wait_until_caught_up(scripted, process.name)

@@ -148,7 +148,7 @@ def check_space(rows: Sequence[MemberHealth], alarms: Sequence[Alarm]) -> list[F
         sizes = status.db_size_bytes, status.db_in_use_bytes, status.db_quota_bytes
         if obstacle := member.promotion_obstacle:
             title = "Learner over its quota"
-            summary = f"The learner {member.label} is over its quota. Writes still work."
+            summary = f"The learner {member.label} is over its quota, which stops no writes."
             advice = f"Don't promote it yet: {obstacle}."
             findings.append(Finding(FindingId.NEAR_QUOTA, Severity.WARN, title, summary, advice))
         else:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvserver.admin.health.membership_plan import plan_promote
 from kvserver.admin.health.metrics import Metrics
 from kvserver.admin.health.unfinished_work import (
     FORCED,
@@ -26,6 +27,24 @@ def test_only_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
     behind = responding(3, is_learner=True, raft_index=2000)
     health = health_of([M1, ready, behind, silent(4, is_learner=True)])
     assert [finding.command for finding in check_learners(health)] == ["kvctl member promote 2"]
+
+
+@pytest.mark.parametrize(
+    ("quota", "is_over"), [(1000, True), (1001, False), (0, False), (-1, False)]
+)
+def test_learner_over_its_quota_is_reported_and_not_to_be_promoted(
+    quota: int, is_over: bool
+) -> None:
+    health = health_of(
+        [M1, responding(2, is_learner=True, db_size_bytes=1000, db_quota_bytes=quota)]
+    )
+    advice = " ".join(finding.advice for finding in health.problems)
+    assert ("larger --quota-backend-bytes" in advice) is is_over
+    assert (not list(check_learners(health))) is is_over
+    unmet = [
+        check.name for check in plan_promote(health, health.rows[1]).checks if not check.is_met
+    ]
+    assert ("within-quota" in unmet) is is_over
 
 
 @pytest.mark.parametrize(
@@ -60,6 +79,10 @@ def test_single_member_may_keep_the_default_peer_url() -> None:
         (f'{PEER_URL}{{url="http://10.0.0.1:2380"}} 1', 1, []),
         (f'{PEER_URL}{{url="http://localhost:2380"}} 1', 1, []),
         (f'{PEER_URL}{{url="http://10.0.0.9:2380"}} 1', 1, ["wrong-peer-url"]),
+        (f'{PEER_URL}{{url="http://localhost:2380"}} 1', 3, []),
+        (f'{PEER_URL}{{url="http://127.0.0.1:12380"}} 1', 1, []),
+        (f'{PEER_URL}{{url="http://127.0.0.1:12380"}} 1', 3, ["wrong-peer-url"]),
+        ("", 3, []),
     ],
 )
 def test_flag_that_contradicts_the_member_list_is_reported(

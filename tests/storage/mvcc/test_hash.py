@@ -8,7 +8,7 @@ from google_crc32c import extend as extend_crc
 from kvserver.errors import Compacted, FutureRev
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.hash_job import HashJob, frozen_hash
 from kvserver.storage.mvcc.hash_scan import KVHash
 from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, finish, flush, run_txn, txn
 
@@ -187,3 +187,20 @@ def test_hash_is_the_crc_of_the_records_whether_flushed_or_not(kv_store: MemoryS
     assert kv_store.hash_kv() == expected
     pairs = [pair for pairs in kv_store.backend.scan_all() for pair in pairs]
     assert expected.hash == extend_crc(0, b"key" + b"".join(key + record for key, record in pairs))
+
+
+def test_compaction_at_revision_0_freezes_the_hash_only_for_peers(kv_store: MemoryStore) -> None:
+    # spec/kv.md X7
+    before = kv_store.hash_kv().hash
+    assert frozen_hash(kv_store.store, 0) is None
+    finish(kv_store.compact(0))
+    assert kv_store.hash_kv() == (before, 0, 6)
+    assert frozen_hash(kv_store.store, 6) is None
+    kv_store.reopen()
+    assert frozen_hash(kv_store.store, 0) == (BARE, -1, 0)
+
+
+def test_peers_get_the_frozen_hash_after_later_compactions(kv_store: MemoryStore) -> None:
+    finish(kv_store.compact(0))
+    finish(kv_store.compact(4))
+    assert frozen_hash(kv_store.store, 0) == (BARE, -1, 0)
