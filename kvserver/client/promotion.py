@@ -8,11 +8,10 @@ and the caller sees only a timeout."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 from contextlib import ExitStack
 from typing import Any
 
-from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed, OutcomeUnknown, code_of
 from kvserver.client.member_urls import MemberUrls
 from kvserver.client.stubs import Stubs
@@ -105,7 +104,9 @@ async def _connect_to_member(
         calls[call] = channel
         call.add_done_callback(ended.put)
 
-    for endpoint in _candidates(transport.config, member, listed.members):
+    configured = transport.config.endpoints  # each may be a tunnel to the member
+    urls = MemberUrls(configured, (url for one in listed.members for url in one.clientURLs))
+    for endpoint in {*configured, *urls.usable(member.clientURLs)}:
         probe(endpoint)
     while calls and (call := await ended.take(deadline)):
         channel = calls.pop(call)
@@ -117,15 +118,6 @@ async def _connect_to_member(
         if connections[channel.endpoint] < CONNECTIONS_MAX:
             probe(channel.endpoint)
     return None
-
-
-def _candidates(
-    config: ClientConfig, wanted: rpc.Member, members: Iterable[rpc.Member]
-) -> set[Endpoint]:
-    """Return the endpoints at which `wanted` may be reachable: the configured endpoints, which
-    may be tunnels, and its advertised URLs."""
-    urls = MemberUrls(config.endpoints, (url for member in members for url in member.clientURLs))
-    return {*config.endpoints, *urls.usable(wanted.clientURLs)}
 
 
 def _status(stubs: Stubs) -> Any:

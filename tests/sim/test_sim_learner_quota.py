@@ -31,4 +31,4 @@ def test_learner_over_its_quota_keeps_applying_and_raises_the_alarm_only_as_a_vo
         scripted.ask(scripted.leader.name, rpc.MemberPromoteRequest(ID=member.node.id))
         scripted.ask(scripted.leader.name, PUT)
         scripted.run(1.0)
-        assert isinstance(scripted.ask(scripted.leader.name, PUT), errors.NoSpace)
+        assert scripted.ask(scripted.leader.name, PUT).message == errors.NoSpace.message

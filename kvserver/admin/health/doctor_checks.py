@@ -139,8 +139,8 @@ def examine(
     if health.has_member_list:
         findings += check_urls(members)
         for sampler in samplers:
-            if sampler.readings:
-                findings += check_flags(sampler.member, sampler.readings[0], len(members))
+            if sampler.readings:  # These come first, because they explain failing connections.
+                findings[:0] = check_flags(sampler.member, sampler.readings[0], len(members))
     findings.sort(key=lambda finding: -finding.severity)
     return replace(health, findings=tuple(findings))
 

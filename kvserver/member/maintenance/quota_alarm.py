@@ -109,7 +109,7 @@ class QuotaAlarm:
                 "this learner's database exceeds its quota; restart it with a larger "
                 "--quota-backend-bytes before you promote it, or it will stop the cluster's writes",
                 quota_bytes=self._applier.quota_bytes,
-                **database_sizes(self._storage.backend),
+                database_bytes=self._storage.database_bytes,
             )
         elif not self._is_proposal_pending:
             self._log.warn("database space exceeded", quota_bytes=self._applier.quota_bytes)
