@@ -189,7 +189,7 @@ def _show_members(page: Page, directory: Path) -> None:
 def _show_defragmentation(page: Page, directory: Path) -> None:
     _choose(page, "Maintenance")
     page.get_by_role("checkbox", name="Defragment").check()
-    page.get_by_role("link", name="Defragment 3 members…", exact=True).click()
+    page.get_by_role("link", name="Defragment the cluster…", exact=True).click()
     expect(page.locator("h1")).to_have_text("Defragment 3 members?")
     _save(page, directory / "console-defragment.png")
     page.get_by_role("button", name="Defragment 3 members").click()

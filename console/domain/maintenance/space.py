@@ -32,6 +32,10 @@ class Space:
         return bar(parts, max(self.quota_bytes, self.sizes.size_bytes))
 
     @property
+    def defragmented(self) -> Space:
+        return Space(Sizes(self.sizes.in_use_bytes, self.sizes.in_use_bytes), self.quota_bytes)
+
+    @property
     def is_full(self) -> bool:
         """Whether the next writes would raise the NOSPACE alarm."""
         return 0 < SPACE_SHARE_MAX * self.quota_bytes < self.sizes.size_bytes

@@ -8,7 +8,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cached_property
 
 from django import forms
 from django.http import HttpRequest
@@ -49,7 +48,7 @@ class RetainedHistory:
         return max(self.compacted, 1)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Usage:
     """The space that a cluster's databases use.
 
@@ -93,16 +92,21 @@ class Usage:
         status = self.poll.last_status.get(member.id, member).status
         return Space.of(status) if status else None
 
-    @cached_property
-    def fullest(self) -> Space | None:
-        """The database that uses the largest share of its quota, among the usable members."""
-        members = [row.member for row in self.health.rows if row.is_usable]
-        spaces = filter(None, map(self.space_of, members))
-        return max(
-            spaces,
-            key=lambda space: space.sizes.in_use_bytes / (space.quota_bytes or 1),
-            default=None,
-        )
+    @property
+    def reclaimable(self) -> list[Space]:
+        """The databases of the members that can be defragmented now."""
+        members = [row.member for row in in_order(self.health.rows) if row.is_usable]
+        return list(filter(None, map(self.space_of, members)))
+
+    @property
+    def free_bytes(self) -> int:
+        """The space that defragmenting returns, on all members together."""
+        return sum(space.sizes.free_bytes for space in self.reclaimable)
+
+    @property
+    def stays_full(self) -> bool:
+        """Whether defragmenting alone frees too little space to clear the NOSPACE alarm."""
+        return self.is_full and any(space.defragmented.is_full for space in self.reclaimable)
 
 
 class SpaceForm(Form):
@@ -187,8 +191,11 @@ class SpacePlan:
         members_text = self.members[0].label if count == 1 else f"{count} members"
         if not self.revision:
             return f"Defragment {members_text}"
-        compact = f"Compact at {revision_text(self.revision)}"
-        return f"{compact} and defragment {members_text}" if self.members else compact
+        return self.compaction_title + (f" and defragment {members_text}" if self.members else "")
+
+    @property
+    def compaction_title(self) -> str:
+        return f"Compact at {revision_text(self.revision)}"
 
     @property
     def is_harmless(self) -> bool:

@@ -12,7 +12,7 @@ from django.urls import reverse
 
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
-from console.web.errors import plain
+from console.web.errors import AlreadyDone, plain
 from console.web.forms import CodeInput, Form
 from console.web.redirects import next_path
 from kvserver.admin.health.facts import Member
@@ -110,7 +110,7 @@ def row_of(request: ConsoleRequest, health: Health) -> MemberHealth | None:
 
 def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
     """Decorate a view so that it also gets the cluster's health and the requested member. If there
-    is no such member, an error page is returned instead."""
+    is no such member, `no_such_member` responds instead."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
@@ -122,11 +122,12 @@ def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse
 
 
 def no_such_member(request: ConsoleRequest, health: Health) -> HttpResponse:
-    if not health.has_member_list:
-        text = f"The member list can't be read. {health.findings[0].summary}"
-        return plain(request, "Member not available", text, 503)
-    text = "This member was not found in the cluster. It may have been removed."
-    return plain(request, "Member not available", text, 404)
+    """Return an error page if the members are unknown. Otherwise raise `AlreadyDone`."""
+    if health.has_member_list:
+        notice = "That member isn't in the cluster. It may have been removed."
+        raise AlreadyDone(notice, reverse("overview", args=[request.cluster.slug]))
+    text = f"The member list can't be read. {health.findings[0].summary}"
+    return plain(request, "Member not available", text, 503)
 
 
 def next_cluster_page(request: ConsoleRequest) -> str:

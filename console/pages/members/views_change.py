@@ -205,6 +205,8 @@ def _removal_endpoint(health: Health, row: MemberHealth) -> Any:
 @forms.with_member
 def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
+    if row.is_leader:
+        raise AlreadyDone(f"{member.label} is already the leader.", forms.return_url(request))
     leader = health.leader
     ctl = etcdctl_for(request.cluster)
     at_leader = ctl.at(leader.reached_at) if leader and leader.reached_at else ctl

@@ -26,7 +26,7 @@ from console.pages.members.views import PROGRAMS
 from console.pages.overview.context import member_row
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from console.web.visibility import sees_all_results
+from console.web.visibility import may_open, sees_all_results
 from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.model import MemberHealth
@@ -83,6 +83,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     other_cluster = next((found for found in health.findings if found.id in OTHER_CLUSTER), None)
     context = page_context("overview", "Recovery") | {
         "health": health,
+        "may_open_backups": may_open(cluster, request.user, "snapshots"),
+        "may_add_member": may_open(cluster, request.user, "add_member"),
         "restores": "restore" in request.GET,
         "silent": down_voters,
         "finding": health.quorum_finding,

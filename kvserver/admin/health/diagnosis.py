@@ -111,8 +111,10 @@ def diagnose(observation: Observation) -> Health:
         *check_clocks(members),
         *check_versions(members),
     ]
-    # Within its severity, "quorum-unknown" comes last, because the other findings explain it.
-    findings.sort(key=lambda finding: (-finding.severity, finding.id is FindingId.QUORUM_UNKNOWN))
+    # Two findings come last within their severity: "quorum-unknown", because the other findings
+    # explain it, and "revision-dropped", because a past event mustn't hide a present outage.
+    last = (FindingId.QUORUM_UNKNOWN, FindingId.REVISION_DROPPED)
+    findings.sort(key=lambda finding: (-finding.severity, finding.id in last))
     is_tolerance_bounded = (
         observation.has_quorum
         and has_member_list

@@ -16,7 +16,7 @@ from console.models import AuditRow, Cluster, Job
 from console.monitoring.sampler import Poll
 from console.pages.maintenance.space_plan import Usage
 from kvserver.admin.health import observer
-from kvserver.admin.health.facts import MemberStatus
+from kvserver.admin.health.facts import Member, MemberStatus
 from kvserver.admin.health.metrics import Metrics
 from kvserver.client import CallFailed, Client
 from kvserver.testing.ports import free_port
@@ -26,12 +26,13 @@ from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import errors, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
 from tests.support.members.clusters import CALM, running_cluster
-from tests.support.members.observations import health_of, responding
+from tests.support.members.observations import health_of, responding, silent
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.integration
 
 QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
+MIB = 2**20
 VALUE = bytes(20_000)
 PUTS_MAX = 10_000
 PAGE, CONFIRMATION = "/c/one/maintenance", "/c/one/maintenance/free-space"
@@ -88,7 +89,7 @@ def test_compaction_follows_the_revision_field(as_operator, store, prefix) -> No
     store.put(prefix + b"gone", bytes(10240))
     second = store.delete(prefix + b"gone")
     store.put(prefix + b"kept", b"2")
-    assert text_of(as_operator.get(PAGE), "#outcome a") == "Defragment m0…"
+    assert text_of(as_operator.get(PAGE), "#outcome a") == "Defragment the cluster…"
     page = confirmation(as_operator, revision=second)
     assert not AuditRow.objects.exists()
     [lost] = select(page, "[data-fact=lost-keys]")
@@ -145,6 +146,44 @@ def test_refreshed_bar_and_figure_show_the_same_free_pages(as_operator, monkeypa
         assert text_of(as_operator.get(PAGE), "#free #free-pages b") == figure
 
 
+def show_members(monkeypatch: pytest.MonkeyPatch, *members: Member) -> None:
+    usage = Usage(Poll(health_of(members), {}, {}), {member.id: 16 * MIB for member in members})
+    monkeypatch.setattr(Usage, "read", lambda request: usage)
+
+
+def test_figure_adds_the_free_pages_of_all_members_that_are_defragmented(as_operator, monkeypatch):
+    show_members(
+        monkeypatch,
+        responding(1, db_size_bytes=3 * MIB, db_in_use_bytes=2 * MIB),
+        responding(2, db_size_bytes=9 * MIB, db_in_use_bytes=MIB),
+        responding(3, db_size_bytes=9 * MIB, db_in_use_bytes=MIB, is_learner=True),
+    )
+    assert text_of(as_operator.get(PAGE), "#free-pages") == "Frees about 9.0 MiB in total"
+
+
+@pytest.mark.parametrize("survivors", [[], [responding(1, leader_id=0)]])
+def test_form_opened_during_an_outage_is_still_right_afterwards(
+    as_operator, monkeypatch, survivors: list[Member]
+) -> None:
+    def unrefreshed_parts() -> list[str]:
+        return list(map(str, select(as_operator.get(PAGE), "#free :is(input, #outcome)")))
+
+    before = unrefreshed_parts()
+    show_members(monkeypatch, *survivors, silent(2), silent(3))
+    assert unrefreshed_parts() == before != []
+
+
+@pytest.mark.parametrize(("in_use_mib", "stays_full"), [(16, True), (8, False)])
+def test_full_database_advises_compaction_only_if_defragmenting_frees_too_little(
+    as_operator, monkeypatch, in_use_mib: int, stays_full: bool
+) -> None:
+    sizes = {"db_size_bytes": 16 * MIB, "db_in_use_bytes": in_use_mib * MIB}
+    show_members(monkeypatch, responding(1, errors=("memberID:1 alarm:NOSPACE ",), **sizes))
+    pages = [as_operator.get(PAGE), as_operator.get(f"{PAGE}/live"), confirmation(as_operator)]
+    assert ["stays-full" in states(page) for page in pages] == [stays_full] * 3
+    assert ("disarms" in states(pages[-1])) != stays_full
+
+
 def test_stored_scan_for_a_compaction_still_opens(as_operator) -> None:
     as_operator.post(f"{PAGE}/sizes")
     job = Job.objects.get()
@@ -179,7 +218,7 @@ def test_database_full_of_current_values_accepts_writes_only_after_keys_are_dele
         server.start()
         fill(server)
         browser = operator_of(server)
-        assert texts(browser.get(PAGE), "#free .primary") == ["Defragment m0…"]
+        assert texts(browser.get(PAGE), "#free .primary") == ["Defragment the cluster…"]
         job = confirm(browser, confirmation(browser, defragment="on", revision="now"))
         assert job.state == "stopped" and "delete keys" in job.detail
 

@@ -22,7 +22,17 @@ from kvserver.testing.ports import free_port, free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import wait_until_in_sync
-from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of, texts
+from tests.console.support.pages import (
+    Page,
+    errors,
+    fact,
+    plain,
+    select,
+    states,
+    text_of,
+    texts,
+    toast,
+)
 from tests.support.members.clusters import ClusterMember, join, running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
@@ -300,8 +310,8 @@ def test_leadership_is_transferred_and_a_repeated_transfer_is_rejected(as_operat
     assert audit() == [("move leader", "done")]
     assert LeaderTransfer.objects.get().member == ids(three)[target]
     clear_sampler_cache()
-    again = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
-    assert (again.status_code, unmet(again)) == (422, ["is-not-leader"])
+    back = as_operator.get(page("move_leader", member=ids(three)[target]), follow=True)
+    assert toast(back, "info") == f"{target} is already the leader."
 
 
 @pytest.mark.usefixtures("settled")
@@ -437,8 +447,10 @@ def test_invalid_peer_urls_and_member_ids_are_rejected(as_operator, three) -> No
     for peer_urls in ("", "nonsense", "http://h"):
         response = as_operator.post(page("add_member"), {"peer_urls": peer_urls})
         assert response.status_code == 422, peer_urls
-    assert as_operator.get(page("remove_member", member="zz")).status_code == 404
-    assert as_operator.get(page("remove_member", member="1234")).status_code == 404
+    for member in ("zz", "1234"):
+        back = as_operator.get(page("remove_member", member=member), follow=True)
+        assert back.redirect_chain == [(page("overview"), 302)]
+        assert "isn't in the cluster" in toast(back, "info")
     taken = as_operator.get(page("add_member", peer_urls=three[0].peer_url))
     assert unmet(taken) == ["urls-unused"] and "m0" in text_of(taken, ".unmet")
     named = as_operator.post(page("add_member"), {"name": "m0", "peer_urls": "http://h:1"})

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 from django.urls import reverse
 
+from console.domain.roles import Role
 from console.jobs.backups.snapshot_job import source
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import Poll, sampler
@@ -23,7 +24,7 @@ from kvserver.errors import DISK_STALLED
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import ClockBump
 from kvserver.storage.bbolt.status import image_status
-from tests.console.support.pages import select, states, text_of, texts
+from tests.console.support.pages import links, select, states, text_of, texts
 from tests.storage.bbolt.images import revision as revision_key
 from tests.storage.bbolt.images import store_image
 from tests.support.members.observations import health_of, responding, silent
@@ -63,6 +64,18 @@ def test_survivor_is_named_only_if_none_can_be_newer(page_for, survivors, named)
 def test_survivor_is_not_named_without_the_member_list(page_for) -> None:
     page = page_for(health_of([silent(0, Cause.NO_LEADER, name="", peer_urls=())]))
     assert "newest-unknown" in states(page)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("role", [Role.VIEWER, Role.OPERATOR])
+def test_only_an_operator_gets_links_to_backups_and_to_adding_members(
+    page_for, cluster: Cluster, role: Role
+) -> None:
+    cluster.grants.update(role=role)
+    Snapshot.objects.create(cluster=cluster, file="a.db", state="verified", revision=900)
+    shown = links(select(page_for(health_of([*LOST, NEW])), "main")[0])
+    for route in ("snapshots", "add_member"):
+        assert (reverse(route, args=["one"]) in shown) == (role is Role.OPERATOR)
 
 
 def test_restore_command_is_for_a_running_member_and_names_it(page_for) -> None:
