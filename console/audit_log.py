@@ -133,6 +133,18 @@ def note(
     return row
 
 
+def note_refused_sign_in(
+    request: HttpRequest, name: str, account: Account | None, detail: str = ""
+) -> None:
+    """Record a refused sign-in under the account that was tried, so that its filter finds it."""
+    row = _row(request, "sign in", name, None)
+    row.account = account
+    row.account_name = account.username if account else ""
+    row.outcome = Outcome.REFUSED
+    row.detail = detail
+    row.save()
+
+
 def note_roles(
     request: HttpRequest,
     account: Account,

@@ -220,6 +220,11 @@ class Cluster(models.Model):
             self.snapshot_directory = f"{self.slug}.{secrets.token_hex(4)}"
         super().save(*args, **kwargs)
 
+    def active_grants(self) -> models.QuerySet[ClusterGrant]:
+        """The roles of the accounts that may sign in and aren't console admins."""
+        grants = self.grants.filter(account__is_active=True, account__is_admin=False)
+        return grants.select_related("account").order_by("account__username")
+
     @property
     def user_name(self) -> str:
         """The name of the etcd user with which the console calls the cluster, or "" if there is

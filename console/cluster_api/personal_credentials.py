@@ -81,7 +81,7 @@ def update_saved(cluster: Cluster, account: Account, credentials: PersonalCreden
     """Update an account's saved credentials after it has signed in with `credentials`. They are
     renewed if they are for the same etcd user, and removed otherwise."""
     for grant in cluster.grants.filter(account=account).exclude(sign_in_encrypted=""):
-        is_same_user = _saved_user(grant.sign_in_encrypted) == credentials.user
+        is_same_user = saved_user(grant.sign_in_encrypted) == credentials.user
         # Match the old value, so that credentials that were just removed aren't saved again.
         unchanged = cluster.grants.filter(pk=grant.pk, sign_in_encrypted=grant.sign_in_encrypted)
         unchanged.update(sign_in_encrypted=sealed(cluster, credentials) if is_same_user else "")
@@ -96,10 +96,10 @@ def detach(cluster: Cluster, user: str) -> None:
 def grants_with_password(cluster: Cluster, user: str) -> list[ClusterGrant]:
     """Search all grants, because a renamed account no longer has the etcd user's name."""
     saved = cluster.grants.exclude(sign_in_encrypted="")
-    return [grant for grant in saved if _saved_user(grant.sign_in_encrypted) == user]
+    return [grant for grant in saved if saved_user(grant.sign_in_encrypted) == user]
 
 
-def _saved_user(encrypted: str) -> str | None:
+def saved_user(encrypted: str) -> str | None:
     """The user name in `sealed` credentials, or None if they can't be decrypted."""
     with suppress(SecretLost):
         return str(json.loads(decrypt(encrypted))[0])

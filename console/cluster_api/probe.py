@@ -1,7 +1,7 @@
 """Tests a cluster connection before it is saved, with a temporary client.
 
 The test requests the Status of every endpoint, then reads a key as the connection's etcd user. It
-also checks that the user and the TLS settings have an effect."""
+also checks that the user has an effect."""
 
 from __future__ import annotations
 
@@ -60,8 +60,6 @@ class Probe:
     endpoints: tuple[ProbeResult, ...]
     reading: str
     access: OwnAccess | None
-    ignores_tls: bool
-    """Whether the connection has TLS settings, although its endpoints use http://."""
     members: int
     splits: bool
     """Whether the endpoints belong to different clusters."""
@@ -76,7 +74,6 @@ class Probe:
             all(result.is_good for result in self.endpoints)
             and (not self.reading or (self.needs_user and self.is_personal))
             and not self.splits
-            and not self.ignores_tls
             and not (self.access and self.access.is_user_unknown)
         )
 
@@ -119,11 +116,7 @@ def probe(cluster: Cluster) -> Probe:
             with suppress(ClusterError):
                 access = own_access(_ProbeReader(cluster, client))
         splits = _splits(client, answers)
-    has_tls_settings = bool(cluster.tls_ca or cluster.tls_certificate or cluster.tls_server_name)
-    ignores_tls = has_tls_settings and not cluster.endpoints.startswith("https://")
-    return Probe(
-        results, reading, access, ignores_tls, members, splits, is_personal, untested_endpoints
-    )
+    return Probe(results, reading, access, members, splits, is_personal, untested_endpoints)
 
 
 def _splits(client: Client, answers: Sequence[EndpointResult]) -> bool:

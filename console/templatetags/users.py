@@ -9,6 +9,7 @@ from console.domain.users.directory import EtcdRole, Permission
 from console.domain.users.lint import unusual_range
 from console.domain.users.shapes import shape_fields
 from console.models import Cluster
+from console.pages.users.affected_accounts import accounts_using
 from console.pages.users.forms import access_url
 from console.templatetags.console import unix_time
 from kvserver.admin.last_use import LastUse
@@ -16,6 +17,7 @@ from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
 register.simple_tag(access_url)
+register.filter(accounts_using)
 
 
 @register.filter

@@ -1,8 +1,8 @@
 """The base class and the access checks for WebSockets that keep a page up to date.
 
 A socket needs a signed-in account with a role on the cluster. Its Origin header must also be
-trusted, so that other websites can't connect with the user's cookie. Access is rechecked while the
-socket is open, so signing out or losing a role closes the socket.
+trusted, so that other websites can't connect with the user's cookie. Access is rechecked every
+second and before each message, so a session gets no more data once it has lost its access.
 
 If access is denied, the socket is accepted and then closed with code 4401 (not signed in) or 4403
 (not allowed). Refusing the handshake would look like a network error, and the browser would retry
@@ -36,7 +36,7 @@ from console.web.middleware import zone_of
 CLOSE_SIGN_IN = 4401
 CLOSE_FORBIDDEN = 4403
 CLOSE_FAILED = 4500
-RECHECK_SECONDS = 10.0
+RECHECK_SECONDS = 1.0
 
 log = logging.getLogger(__name__)
 
@@ -53,15 +53,15 @@ class LiveConsumer(AsyncWebsocketConsumer):
         if not is_trusted_origin(self.scope):
             await self.close(CLOSE_FORBIDDEN)
             return
-        refusal = await self._check_access()
-        if refusal:
-            await self.close(refusal)
+        if not await self._check_access():
             return
         timezone.activate(zone_of(self.scope["cookies"]))  # the tasks inherit it
-        self._tasks = [
-            asyncio.create_task(self._close_on_error(self.run())),
-            asyncio.create_task(self._close_on_error(self._recheck_access())),
-        ]
+        self.start_task(self.run())
+        self.start_task(self._recheck_access())
+
+    def start_task(self, work: Any) -> None:
+        """Run the coroutine `work` until the socket is closed."""
+        self._tasks.append(asyncio.create_task(self._close_on_error(work)))
 
     async def disconnect(self, code: int) -> None:
         for task in self._tasks:
@@ -73,11 +73,14 @@ class LiveConsumer(AsyncWebsocketConsumer):
     async def run(self) -> None:
         raise NotImplementedError
 
+    async def send(self, *args: Any, **options: Any) -> None:
+        if await self._check_access():
+            await super().send(*args, **options)
+
     async def _recheck_access(self) -> None:
         while True:
             await asyncio.sleep(RECHECK_SECONDS)
-            if refusal := await self._check_access():
-                await self.close(refusal)
+            if not await self._check_access():
                 return
 
     async def _close_on_error(self, work: Any) -> None:
@@ -100,13 +103,15 @@ class LiveConsumer(AsyncWebsocketConsumer):
         request.cluster = self.cluster  # type: ignore[attr-defined]
         return request
 
-    async def _check_access(self) -> int | None:
-        """Return a WebSocket close code if the session has lost access, otherwise None."""
+    async def _check_access(self) -> bool:
+        """Return whether the session has access. If it hasn't, close the socket."""
         slug = self.scope["url_route"]["kwargs"]["cluster"]
         refusal, cluster = await database_sync_to_async(admit)(self.session_key, slug, self.needs)
-        if cluster is not None:
-            self.cluster = cluster
-        return refusal
+        if cluster is None:
+            await self.close(refusal)
+            return False
+        self.cluster = cluster
+        return True
 
 
 class NoSuchSocket(AsyncWebsocketConsumer):

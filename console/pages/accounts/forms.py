@@ -135,7 +135,7 @@ class AccountForm(NameForm, SettingsForm):
 
     is_active = forms.BooleanField(
         label="Allow sign-in",
-        help_text="Clearing this signs the person out. Open pages stop updating within 10 seconds.",
+        help_text="Clearing this signs the person out, and their open pages stop updating.",
         required=False,
     )
     is_admin = forms.BooleanField(

@@ -21,7 +21,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 
-from console.audit_log import Outcome, note, note_roles
+from console.audit_log import note, note_refused_sign_in, note_roles
 from console.domain.accounts.group_claim import GroupClaim, group_claim
 from console.domain.accounts.group_roles import Access, access_of, needs_groups
 from console.models import Account, Cluster, LinkRequest
@@ -95,7 +95,8 @@ def sso_end(request: HttpRequest) -> HttpResponse:
         if name := name_of(claims):
             reason = str(error).removesuffix(SEE_AUDIT_LOG).strip()
             detail = f"{reason} {_groups_of(claims).description}".strip()
-            note(request, "sign in", name, outcome=Outcome.REFUSED, detail=detail)
+            tried = Account.objects.filter(identity=identity_of(claims["sub"])).first()
+            note_refused_sign_in(request, name, tried, detail)
         return _sign_in_error(request, str(error), 403)
     next_url = request.session.pop(NEXT_URL_SESSION_KEY, "/")
     groups = _groups_of(claims)

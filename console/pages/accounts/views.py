@@ -15,7 +15,7 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 from django.utils import timezone
 
-from console.audit_log import Outcome, client_address, note
+from console.audit_log import client_address, note, note_refused_sign_in
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import recall
 from console.config import cookie_name
@@ -49,9 +49,8 @@ def sign_in(request: HttpRequest) -> HttpResponse:
     account = authenticate(request, **form.cleaned_data)
     if account is None:
         # An unknown name may be a password that was typed into the wrong field.
-        exists = Account.objects.filter(username=username).exists()
-        target = username if exists else "(unknown account)"
-        note(request, "sign in", target, outcome=Outcome.REFUSED)
+        tried = Account.objects.filter(username=username).first()
+        note_refused_sign_in(request, username if tried else "(unknown account)", tried)
         return _sign_in_page(form, next_url, "Incorrect username or password.", 401)
     attempt.succeeded()
     start_session(request, account)

@@ -22,6 +22,7 @@ from kvserver.client.tls import is_valid_ca, tls_context
 COLOURS = ("teal", "blue", "violet", "pink", "red", "orange", "green", "grey")
 ENVIRONMENT_COLOURS = {"development": "teal", "staging": "orange", "production": "red"}
 PEM_INPUT = {"rows": 3, "spellcheck": "false"}
+TLS_FIELDS = ("tls_ca", "tls_certificate", "tls_server_name")
 RESERVED_SLUGS = {"new", "live", LOCAL}
 
 
@@ -96,12 +97,19 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
         super().__init__(*args, **kwargs)
         # Validation overwrites `instance` with the entered values, so keep a copy.
         self._stored = copy(self.instance)
+        grants = self._stored.active_grants() if self._stored.pk else ()
+        self.sharing_accounts = [
+            each.account.username for each in grants if not each.needs_own_user
+        ]
+        self.team_accounts = [each.account.username for each in grants if each.needs_own_user]
         if self._stored.colour == ENVIRONMENT_COLOURS[self._stored.environment]:
             self.initial["colour"] = ""
 
     def stored_settings(self) -> dict[str, Any]:
         names = [*self.Meta.fields, "etcd_password_encrypted", "tls_key_encrypted"]
-        return {name: getattr(self._stored, name) for name in names}
+        # The form names the accounts that saving affects, so it is outdated if they have changed.
+        accounts = {"accounts": (self.sharing_accounts, self.team_accounts)}
+        return {name: getattr(self._stored, name) for name in names} | accounts
 
     def is_outdated(self) -> bool:
         """Testing the connection saves nothing, so it also works in an outdated form."""
@@ -118,7 +126,7 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
         """Return one URL per line. Raises `ValidationError` if an endpoint is invalid, or if
         http:// and https:// are mixed."""
         endpoints = []
-        has_tls = any(self[name].data for name in ("tls_ca", "tls_certificate", "tls_server_name"))
+        has_tls = any(self[name].data for name in TLS_FIELDS)
         for text in self.cleaned_data["endpoints"].replace(",", " ").split():
             try:
                 endpoints.append(check_endpoint(text, prefers_tls=has_tls))
@@ -162,6 +170,12 @@ class ClusterForm(SettingsForm, forms.ModelForm):  # type: ignore[type-arg]  # n
         if data.get("etcd_password") and data.get("etcd_user") == "":
             self.add_error("etcd_user", "Enter this password's user, or leave the password empty.")
         self._check_client_key(data)
+        if data.get("endpoints", "").startswith("http://") and any(map(data.get, TLS_FIELDS)):
+            self.add_error(
+                "endpoints",
+                "With http://, the TLS settings are ignored and nothing is encrypted."
+                " Change the endpoints to https://, or clear the settings under TLS.",
+            )
         return data
 
     def clean_tls_ca(self) -> str:

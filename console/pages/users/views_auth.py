@@ -2,7 +2,8 @@
 
 Enabling authentication could lock the console out, because a password can't be tested while
 authentication is off. The console therefore first creates its own etcd user with the root role, and
-saves that user's password.
+saves that user's password. A connection with a limited user keeps it instead, because the accounts
+that share the user would otherwise get all keys.
 
 In a cluster created with `keydeck init`, the console has root's certificate and keeps using it. A
 restore to an earlier time would remove a new user, and lock the console out."""
@@ -20,6 +21,7 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import Outcome, note, recorded
 from console.cluster_api import ClusterError, Denied, Reader, SignInRejected, auth
+from console.cluster_api.identity import connection_user
 from console.cluster_api.own_access import own_access
 from console.cluster_api.personal_credentials import forget, remember, with_stored_user
 from console.domain.roles import Role
@@ -28,6 +30,7 @@ from console.encryption import encrypt
 from console.equivalents import users as commands
 from console.models import Cluster, PersonalCredentials
 from console.pages.users import steps
+from console.pages.users.affected_accounts import accounts_using
 from console.pages.users.forms import (
     PasswordForm,
     ctl,
@@ -81,18 +84,22 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
     root_password = form.cleaned_data["password"] if form.is_valid() else ""
     plan = _root_steps(request, existing_users, root_password)
     name = password = ""
-    if not request.cluster.is_from_init:
+    limited_user = _limited_user(request)
+    if not (limited_user or request.cluster.is_from_init):
         name = _console_user_name(request.cluster, existing_users)
         password = steps.generate_password()
         plan += _console_steps(request, existing_users, name, password)
     if form.is_valid() and is_confirmed(request):
         for step in plan:
             step.apply(request)
-        if name or request.cluster.etcd_user:
+        if not limited_user and (name or request.cluster.etcd_user):
             _store_credentials(request, name, password)
-        return _enable(request, form)
+        return _enable(request, form, limited_user)
     scan = scan_of(request)
     context: dict[str, Any] = {"steps": plan, "console_user": name, "scan": scan}
+    context["limited_user"] = limited_user
+    grants = request.cluster.active_grants().filter(needs_own_user=False)
+    context["accounts"] = [grant.account.username for grant in grants]
     if scan.directory:
         user_groups = users_by_access(scan.directory)
         context |= {
@@ -101,6 +108,15 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
             "without": [user for user in user_groups.without if user not in (ROOT, name)],
         }
     return _render_form(request, "enable", form, context)
+
+
+def _limited_user(request: ConsoleRequest) -> str:
+    """Return the connection's shared etcd user if it exists and lacks the root role, or else ""."""
+    name = connection_user(request.cluster)
+    if request.cluster.asks_sign_in or name in ("", ROOT):
+        return ""
+    user = auth.get_or_none(auth.user, request.reader, name)
+    return name if user and not user.is_admin else ""
 
 
 def _root_steps(
@@ -151,13 +167,13 @@ def _store_credentials(request: ConsoleRequest, name: str, password: str) -> Non
     note(request, "change connection", cluster.name, detail=detail, cluster=cluster)
 
 
-def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
+def _enable(request: WriteRequest, form: SwitchForm, limited_user: str) -> HttpResponse:
     """Enable authentication, and verify that the console still has access."""
     cluster = request.cluster
     _switch_auth(request, "enable", form)
     try:
-        auth.user_names(Reader(with_stored_user(cluster)))
-    except (Denied, SignInRejected) as error:  # another client has changed the console's user
+        auth.user(Reader(with_stored_user(cluster)), limited_user or ROOT)
+    except (Denied, SignInRejected) as error:  # for example, the saved password is wrong
         user = cluster.etcd_user or ROOT
         detail = error.message
         note(
@@ -173,7 +189,7 @@ def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
     messages.success(request, "Authentication is on.")
     if cluster.asks_sign_in:
         _renew_sign_in(request, form.cleaned_data["password"])
-    return redirect("users", cluster.slug)
+    return redirect("own_access" if limited_user else "users", cluster.slug)
 
 
 def _renew_sign_in(request: ConsoleRequest, root_password: str) -> None:
@@ -202,7 +218,7 @@ def disable_auth(request: WriteRequest) -> HttpResponse:
         _switch_auth(request, "disable", form)
         messages.success(request, "Authentication is off.")
         return redirect("users", request.cluster.slug)
-    context = {"access": access}
+    context = {"access": access, "accounts": accounts_using(request.cluster)}
     return _render_form(request, "disable", form, context)
 
 

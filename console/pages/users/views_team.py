@@ -27,6 +27,7 @@ from console.domain.users.directory import ROOT, EtcdRole, Permission
 from console.domain.users.shapes import bounds
 from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
+from console.pages.users.affected_accounts import accounts_using
 from console.pages.users.forms import (
     NameField,
     Preview,
@@ -148,6 +149,8 @@ def team_access(request: WriteRequest) -> HttpResponse:
         return _apply(request, context | {"query": urlencode(form.confirmed_values())})
     if context["role_exists"]:
         context |= _other_holders_context(request, team)
+    users = [*team.users, *(context.get("holders") or ())]
+    context["accounts"] = accounts_using(request.cluster, users)
     return render(request, "users/team.html", context, status=context["preview"].status)
 
 
@@ -171,7 +174,7 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     accounts = {account.username for account in Account.objects.filter(username__in=team.people)}
     new_accounts = [name for name in team.people if name not in accounts]
     console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
-    granted = _accounts_lacking_role(request, team, console_role, role_exists=role is not None)
+    granted = _account_roles(request, team, console_role, role_exists=role is not None)
     digest = steps.digest(plan, current_permissions, new_accounts, granted)
     is_narrowed = bool(role and role.rights_lost_by(team.permission))
     return {
@@ -209,10 +212,11 @@ def _other_holders_context(request: ConsoleRequest, team: Team) -> dict[str, Any
     return context
 
 
-def _accounts_lacking_role(
+def _account_roles(
     request: ConsoleRequest, team: Team, role: Role, *, role_exists: bool
-) -> list[Account]:
-    """Return the team's existing console accounts that don't have at least `role` yet.
+) -> list[tuple[Account, Role]]:
+    """Return the team's existing console accounts that lack `role` or `needs_own_user`, each with
+    its future role. An account keeps a higher role.
 
     The team's accounts are:
 
@@ -231,7 +235,11 @@ def _accounts_lacking_role(
         )
         names += [user.name for user in users if team.role in user.roles]
     accounts = Account.objects.filter(username__in=names, is_admin=False)
-    return list(accounts.exclude(pk__in=grants.filter(role__gte=role).values("account")))
+    complete = grants.filter(needs_own_user=True, role__gte=role)
+    return [
+        (account, max(role, account.granted_roles().get(request.cluster, role)))
+        for account in accounts.exclude(pk__in=complete.values("account"))
+    ]
 
 
 def _apply(request: WriteRequest, context: dict[str, Any]) -> HttpResponse:
@@ -273,7 +281,7 @@ def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str
             grant.save()
         note(request, "create account", name)
         note_roles(request, account, {}, {cluster: role})
-    for account in context["granted_accounts"]:
+    for account, role in context["granted_accounts"]:
         roles_before = account.granted_roles()
         with as_console_admin(request):
             ClusterGrant.objects.update_or_create(

@@ -20,6 +20,7 @@ from console.encryption import encrypt
 from console.equivalents import users as commands
 from console.models import Cluster, PersonalCredentials
 from console.pages.users import by_name, review, steps
+from console.pages.users.affected_accounts import accounts_using
 from console.pages.users.by_name import USER
 from console.pages.users.forms import (
     NewNameField,
@@ -159,6 +160,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
         carry_out=carry_out,
         extra_context=lambda: {
             "etcd_user": etcd_user,
+            "accounts": accounts_using(request.cluster, [name]),
             "mark": "" if name == ROOT else mark_of(name),
             **review.last_use_context(request, name),
         },
@@ -238,10 +240,11 @@ def user_role(request: WriteRequest) -> HttpResponse:
     if request.method == "POST" and not name_error:
         _grant_or_revoke(request, verb, name, role)
         return redirect(back)
-    [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
+    etcd_role = EtcdRole(ROOT) if role == ROOT else auth.role(request.reader, role)
     listed_permissions = etcd_role.permissions[:RANGES_COUNTED]
     context = users_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
         "verb": verb,
+        "accounts": accounts_using(request.cluster, [name]),
         "etcd_user": etcd_user,
         "etcd_role": etcd_role,
         "counted": [

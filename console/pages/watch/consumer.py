@@ -45,6 +45,7 @@ from console.web.live import CLOSE_SIGN_IN, LiveConsumer, account_of
 
 TICK_SECONDS = 0.1
 HELLO_SECONDS = 10.0
+PERMISSION_CHECK_SECONDS = 10.0
 HEARTBEAT_SECONDS = 10.0
 """The longest time without a message. After a longer silence, watch.js drops the connection."""
 HEARTBEAT = "<!-- heartbeat -->"
@@ -82,13 +83,12 @@ class WatchConsumer(LiveConsumer):
         self._late_authors = LateAuthors()
         await super().connect()
 
-    async def _check_access(self) -> int | None:
-        """Also check that the etcd user may still read the watched ranges."""
-        refusal = await super()._check_access()
-        if self._feed and not refusal:
-            stop_denied = database_sync_to_async(self._feed.stop_denied, thread_sensitive=False)
+    async def _recheck_permissions(self, feed: Feed) -> None:
+        """Stop each watched range that the etcd user may no longer read."""
+        stop_denied = database_sync_to_async(feed.stop_denied, thread_sensitive=False)
+        while True:
+            await asyncio.sleep(PERMISSION_CHECK_SECONDS)
             await stop_denied(Reader(self.cluster).check_readable)
-        return refusal
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         """Handle a JSON message from the watch page. A message can have these fields:
@@ -148,6 +148,7 @@ class WatchConsumer(LiveConsumer):
                 await self.close(CLOSE_UNAVAILABLE)
                 return
             self._feed.start()
+            self.start_task(self._recheck_permissions(self._feed))
             await self._stream_events(request, self._feed, scope, position)
         finally:
             ranges_open[account.pk] -= range_count

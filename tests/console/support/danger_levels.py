@@ -72,7 +72,7 @@ DANGER_LEVELS: dict[str, Action] = {
     "add_member": Action(3, "?name=m9&peer_urls=http://127.0.0.1:1"),
     "promote_member": Action(3, "?member={learner}"),
     "update_member": Action(3, "?member={member}&peer_urls=http://127.0.0.1:1"),
-    "move_leader": Action(3, "?member={member}"),
+    "move_leader": Action(3, "?member={learner}"),
     # 4: checks, and a reason for the audit
     "remove_member": Action(4, "?member={member}"),
     "enable_auth": Action(4),

@@ -100,6 +100,7 @@ class WatchClient:
 
     async def closed_with(self) -> int:
         while (message := await self._socket.receive_output(timeout=SECONDS_MAX))["type"] != CLOSE:
+            self.text = message["text"] + self.text
             await self.send({"ack": 1})
         return message["code"]
 

@@ -52,7 +52,7 @@ CLIENT = Authority().issue_client("ada")
 OTHER_TEXTS = {
     "name": {"name": "renamed"},
     "endpoints": {
-        "endpoints": "http://127.0.0.1:1\nhttp://127.0.0.1:2",
+        "endpoints": "https://127.0.0.1:1\nhttps://127.0.0.1:2",
         "etcd_user": "ada",
         "etcd_password": PASSWORD,
     },

@@ -84,6 +84,16 @@ def test_account_keeps_its_rows_when_it_is_renamed_and_deleted(as_root) -> None:
     assert found(as_root, account=menu["olga"]) == ["sign out"]
 
 
+def test_filter_by_account_finds_its_refused_sign_ins_even_after_a_rename(as_root) -> None:
+    account = make_account("viewer")
+    for name in ("viewer", "unknown"):
+        Browser().post(reverse("login"), {"username": name, "password": "wrong"})
+    as_root.post(reverse("rename_account", args=[account.pk]), {"username": "vera"})
+    menu = choices(as_root, "account")
+    assert menu.keys() == {"root", "vera"}
+    assert found(as_root, account=menu["vera"], outcome="refused") == ["sign in"]
+
+
 def test_scheduled_action_does_not_count_for_the_account_that_scheduled_it(as_root) -> None:
     row = AuditRow.objects.create(account=Account.objects.get(), account_name="root", action="save")
     row.account_name = "schedule"

@@ -6,10 +6,11 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
+from console.domain.roles import Role
 from console.models import AuditRow, Cluster, ContinuousBackup, SnapshotSchedule
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.html_forms import error_with_focus, form_with
-from tests.console.support.pages import states, text_of
+from tests.console.support.pages import states, text_of, texts
 from tests.support.access.certificates import Authority
 
 pytestmark = pytest.mark.integration
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def connection(db) -> Cluster:
-    endpoints = "http://127.0.0.1:1\nhttp://127.0.0.1:2"
+    endpoints = "https://127.0.0.1:1\nhttps://127.0.0.1:2"
     return Cluster.objects.create(slug="one", name="one", endpoints=endpoints, tls_ca="a\nb")
 
 
@@ -66,7 +67,7 @@ def test_stored_password_belongs_to_its_user(admin) -> None:
     assert error_with_focus(save(admin, etcd_user="app")) == "etcd_password"
     assert save(admin, name="renamed").status_code == 302
     assert Cluster.objects.get().etcd_password_encrypted
-    assert save(admin, etcd_user="", endpoints="http://127.0.0.1:3").status_code == 302
+    assert save(admin, etcd_user="", endpoints="https://127.0.0.1:3").status_code == 302
     assert not Cluster.objects.get().etcd_password_encrypted
 
 
@@ -148,3 +149,22 @@ def test_removal_says_that_backups_and_alerts_stop(admin, connection: Cluster) -
     ContinuousBackup.objects.create(cluster=connection, is_on=True)
     SnapshotSchedule.objects.create(cluster=connection, is_on=True)
     assert {"stops-continuous", "stops-schedule", "stops-alerts"} <= set(states(admin.get(url)))
+
+
+def test_tls_settings_are_saved_only_with_endpoints_that_use_them(admin) -> None:
+    plain = {"endpoints": "http://127.0.0.1:1", "tls_ca": ""}
+    ca = {"tls_ca": Authority().certificate.decode()}
+    for settings in (ca, client_certificate(), {"tls_server_name": "etcd.example.com"}):
+        assert error_with_focus(save(admin, **plain | settings)) == "endpoints"
+    assert save(admin, endpoints="127.0.0.1:1", **ca).status_code == 302
+    assert Cluster.objects.get().endpoints == "https://127.0.0.1:1"
+    assert save(admin, **plain | {"tls_ca": "\n"}).status_code == 302
+
+
+def test_form_names_the_accounts_that_share_the_connection(admin, connection: Cluster) -> None:
+    url = reverse("edit_cluster", args=["one"])
+    opened_earlier = form_with(admin.get(url), "name")
+    make_account("vera", connection, Role.VIEWER)
+    make_account("carl", connection, Role.EDITOR).grants.update(needs_own_user=True)
+    assert texts(admin.get(url), "[data-fact=accounts]") == ["vera", "carl"]
+    assert error_with_focus(opened_earlier.submit(admin, {"name": "other"})) == "form"

@@ -201,7 +201,7 @@ def test_connection_test_fails_if_its_tls_settings_are_ignored(
     as_root, server: ServerProcess
 ) -> None:
     text = run_connection_test(as_root, server.client_url, tls_ca=Authority().certificate.decode())
-    assert states(text) == ["fails", "tls-unused"]
+    assert states(text) == ["invalid"] and "nothing is encrypted" in plain(text)
 
 
 @pytest.mark.integration
@@ -239,13 +239,13 @@ def test_testing_an_edited_connection_does_not_save_the_changes(
     ("changed", "is_sent"),
     [
         ({}, True),
-        ({"endpoints": "http://10.0.0.2:2379"}, True),
-        ({"endpoints": "http://10.0.0.1:2379 http://10.0.0.2:2379 http://10.0.0.3:2379"}, False),
-        ({"endpoints": "https://10.0.0.1:2379"}, False),
+        ({"endpoints": "https://10.0.0.2:2379"}, True),
+        ({"endpoints": "https://10.0.0.1:2379 https://10.0.0.2:2379 https://10.0.0.3:2379"}, False),
+        ({"endpoints": "http://10.0.0.1:2379", "tls_ca": ""}, False),
         ({"tls_ca": Authority("another").certificate.decode()}, False),
         ({"tls_server_name": "another"}, False),
-        ({"endpoints": "http://10.0.0.3:2379", "etcd_password": "typed again"}, True),
-        ({"endpoints": "http://10.0.0.3:2379", "etcd_user": ""}, True),
+        ({"endpoints": "https://10.0.0.3:2379", "etcd_password": "typed again"}, True),
+        ({"endpoints": "https://10.0.0.3:2379", "etcd_user": ""}, True),
     ],
 )
 @pytest.mark.parametrize("button", ["test", "save"])
@@ -264,7 +264,7 @@ def test_stored_password_is_not_used_for_another_server(
         "name": "one",
         "environment": "staging",
         "colour": "teal",
-        "endpoints": "http://10.0.0.1:2379 http://10.0.0.2:2379",
+        "endpoints": "https://10.0.0.1:2379 https://10.0.0.2:2379",
         "etcd_user": "rita",
         "tls_ca": ca.replace("\n", "\r\n"),
     }
@@ -291,3 +291,9 @@ def test_production_connection_is_red_by_default(as_root) -> None:
     fields = {"name": "live", "environment": "production", "endpoints": "http://127.0.0.1:1"}
     as_root.post(reverse("new_cluster"), fields | {"colour": default["value"]})
     assert Cluster.objects.get(name="live").colour == "red"
+
+
+def test_stored_connection_with_ignored_tls_settings_still_works(as_viewer, store, prefix) -> None:
+    Cluster.objects.update(tls_ca=Authority().certificate.decode())
+    store.put(prefix, b"still readable")
+    assert "still readable" in as_viewer.get(reverse("key", args=["one"]), {"key": prefix}).text

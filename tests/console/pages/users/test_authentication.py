@@ -103,6 +103,40 @@ def test_console_user_is_reused_but_that_of_another_console_is_not(
     assert "auth-on" in states(admin.get(url("users")))
 
 
+@pytest.fixture
+def app_connection(auth_admin: AuthAdmin, cluster: Cluster) -> None:
+    """The connection uses the etcd user app, which may use only /app/. Authentication is off."""
+    with_root(auth_admin)
+    auth_admin.role("app", (2, b"/app/", b"/app0"))
+    auth_admin.user("app", "app")
+    Cluster.objects.update(etcd_user="app", etcd_password_encrypted=secrets.encrypt("pw"))
+
+
+@pytest.mark.usefixtures("app_connection")
+@pytest.mark.parametrize("is_from_init", [False, True])
+def test_enabling_authentication_keeps_a_limited_connection_limited(
+    admin, member, monkeypatch, is_from_init: bool
+) -> None:
+    monkeypatch.setattr(Cluster, "is_from_init", is_from_init)
+    assert texts(admin.get(url("enable_auth")), "[data-state=keeps-user] b") == ["app"]
+    assert fact(admin.post(url("enable_auth"), REASON, follow=True), "user") == "app"
+    assert admin.get(url("keys", prefix="/app/")).status_code == 200
+    assert admin.get(url("keys", prefix="/secret/")).status_code == 403
+    with as_user(member, "root", "root's") as root:
+        assert root.list_users().users == ["app", "root"]
+
+
+@pytest.mark.usefixtures("app_connection")
+def test_wrong_password_of_a_kept_user_is_reported(admin) -> None:
+    Cluster.objects.update(etcd_password_encrypted=secrets.encrypt("wrong"))
+    assert "locked-out" in states(admin.post(url("enable_auth"), REASON))
+
+
+def test_enabling_authentication_names_the_accounts_that_keep_all_keys(admin) -> None:
+    Cluster.objects.update(etcd_user="deleted")
+    assert fact(admin.get(url("enable_auth")), "accounts") == "ada"
+
+
 def test_overlapping_request_to_enable_auth_does_not_lock_the_console_out(
     admin, auth_admin, monkeypatch
 ) -> None:

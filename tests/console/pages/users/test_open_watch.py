@@ -10,7 +10,7 @@ from asgiref.sync import sync_to_async
 from console.domain.roles import Role
 from console.encryption import encrypt
 from console.models import Cluster
-from console.web import live
+from console.pages.watch import consumer
 from tests.console.support.accounts import make_account
 from tests.console.support.pages import texts
 from tests.console.support.sockets import WatchClient, session_of
@@ -39,7 +39,7 @@ def chips(watch: WatchClient) -> list[str]:
 async def test_watch_stops_each_range_that_its_user_may_no_longer_read(
     session: str, member, monkeypatch
 ) -> None:
-    monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
+    monkeypatch.setattr(consumer, "PERMISSION_CHECK_SECONDS", 0.05)
     with closing(as_user(member, "root", "root's")) as root:
         put = sync_to_async(lambda key: root.put(key, b"v").header.revision)
         watch = await WatchClient(session, b"/a/", b"/b/").open(await put(b"/start") + 1)

@@ -121,3 +121,12 @@ def test_users_as_the_team_form_shows_them_can_be_typed_back(admin, auth_admin, 
 def test_team_names_are_separated_by_commas_or_semicolons(admin, cluster) -> None:
     confirm(admin, admin.get(url("team_access", **TEAM, users="team lead; ops ,amy,")))
     assert sorted(auth.user_names(Reader(cluster))) == ["amy", "ops", "team lead"]
+
+
+def test_link_to_grant_a_deleted_role_says_that_it_is_gone(admin, auth_admin) -> None:
+    auth_admin.user("newcomer")
+    for role, status in (("deleted", 404), ("root", 200)):
+        assert (
+            admin.get(url("user_role", do="grant", user="newcomer", role=role)).status_code
+            == status
+        )

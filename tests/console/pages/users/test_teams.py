@@ -199,6 +199,34 @@ def test_team_accounts_have_no_role_while_the_connection_shares_its_etcd_user(
     assert sees_only_own_keys(carl)
 
 
+@pytest.mark.parametrize("role", [Role.EDITOR, Role.OPERATOR])
+def test_account_that_joins_a_team_keeps_its_role_but_never_gets_the_shared_user(
+    console_admin: Browser, cluster: Cluster, role: Role
+) -> None:
+    dora = make_account("dora", cluster, role)
+    form = url("team_access", **TEAM, people="dora")
+    confirm(console_admin, console_admin.get(form))
+    assert dora.role_on(cluster) == role
+    assert "unchanged" in states(console_admin.get(form))
+    Cluster.objects.update(asks_sign_in=False)
+    assert browser_of(dora).get(url("keys")).status_code == 404
+
+
+def test_deleting_a_user_names_the_account_that_remains(carl, console_admin: Browser) -> None:
+    make_account("dora")
+    confirm(console_admin, console_admin.get(url("team_access", **TEAM, people="dora")))
+    Account.objects.filter(username="carl").update(username="charles")
+    for user, accounts in (("carl", ["charles"]), ("dora", ["dora"]), ("bea", [])):
+        page = console_admin.get(url("delete_user", name=user))
+        assert texts(page, "[data-fact=accounts]") == accounts
+
+
+def test_new_passwords_come_before_any_link_that_leaves_them(admin) -> None:
+    done = confirm(admin, admin.get(url("team_access", **TEAM)))
+    assert "auth-off" in states(done)
+    assert select(done, "main :is(a, #passwords)")[0].get("id") == "passwords"
+
+
 def test_team_with_a_disabled_account_shows_the_new_passwords(
     console_admin: Browser, cluster: Cluster
 ) -> None:

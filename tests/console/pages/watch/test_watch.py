@@ -546,6 +546,17 @@ async def test_revoked_role_ends_the_watch(
     assert consumer.WatchConsumer.ranges_open.total() == 0
 
 
+async def test_disabled_account_gets_no_later_change(server, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(live, "RECHECK_SECONDS", 3600)
+    watch = await WatchClient(await viewer(server), prefix).open(await start_of(store))
+    await watch.until(lambda w: 'data-live="on"' in w.text)
+    await Account.objects.filter(username="vera").aupdate(is_active=False)
+    await sync_to_async(store.put)(prefix + b"afterwards", b"v")
+    assert await watch.closed_with() == live.CLOSE_SIGN_IN
+    assert "afterwards" not in watch.text
+    await watch.close()
+
+
 async def test_failed_permission_check_stops_no_watch(server, store, prefix, monkeypatch) -> None:
     checks = []
 
@@ -553,7 +564,7 @@ async def test_failed_permission_check_stops_no_watch(server, store, prefix, mon
         checks.append(keys)
         raise Unreachable("UNAVAILABLE", "no member responds", "")
 
-    monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
+    monkeypatch.setattr(consumer, "PERMISSION_CHECK_SECONDS", 0.05)
     monkeypatch.setattr(Reader, "check_readable", time_out)
     watch = await WatchClient(await viewer(server), prefix).open(await start_of(store))
     await sync_to_async(wait_until, thread_sensitive=False)(
