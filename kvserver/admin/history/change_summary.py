@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.secrets.secret_masks import SecretValue, masked_pair
 from kvserver.admin.values import message_pack
-from kvserver.admin.values.encodings import from_gzip
+from kvserver.admin.values.encodings import from_frame, from_gzip
 from kvserver.admin.values.value_check import is_text
 from kvserver.admin.values.value_diff import Difference, differences
 from kvserver.limits import INFLATED_BYTES_MAX
@@ -57,8 +57,8 @@ def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
 
     The latter stay encoded if either is a `SecretValue`, or if the decoded values would be too
     large or equal. Equal results would hide that the stored bytes differ."""
-    before = try_decompress(before)
-    after = try_decompress(after)
+    before = from_frame(before)
+    after = from_frame(after)
     if isinstance(before, SecretValue) or isinstance(after, SecretValue):
         return before, after
     for unpack in (from_gzip, message_pack.to_json):

@@ -179,27 +179,28 @@ def _find_secrets(roots: list[Node]) -> tuple[set[int], set[str]]:
             pending += fields.children(node, word)
         else:
             word = word if word in WEAK_WORDS else COLLECTION
-            pending += _option_values(node)
+            pending += fields.option_values(node)
             pending += [(item, word) for item in node if word or not isinstance(item, Scalar)]
     return secrets, fields.plain_names
 
 
-def _option_values(items: list[Node]) -> Iterator[tuple[Node, bytes]]:
-    """Yield each value in a command such as ["--password", "hunter2"], with its option's word."""
-    for option, value in pairwise(items):
-        if isinstance(option, Scalar) and option.value.startswith("-"):
-            is_value = isinstance(value, Scalar) and not value.value.startswith("--")
-            if is_value and secret_names.OPTION.fullmatch(option.value.encode(errors="replace")):
-                yield value, _word_of(option.value)
-
-
 class _Fields:
-    """Reads the mappings of one document."""
+    """Reads the mappings and lists of one document. Aliases can repeat a long name many times, so
+    every function of a name is cached."""
 
     def __init__(self) -> None:
         self.plain_names: set[str] = set()
         self._word_of = cache(_word_of)
+        self._word_of_option = cache(_word_of_option)
+        self._word_of_member = cache(_word_of_member)
         self._merged: dict[int, dict[str, Node]] = {}
+
+    def option_values(self, items: list[Node]) -> Iterator[tuple[Node, bytes]]:
+        """Yield each value in a command like ["--password", "hunter2"], with its option's word."""
+        for option, value in pairwise(items):
+            is_value = isinstance(value, Scalar) and not value.value.startswith("--")
+            if is_value and isinstance(option, Scalar) and option.value.startswith("-"):
+                yield value, self._word_of_option(option.value)
 
     def children(self, mapping: Mapping, word: bytes) -> Iterator[tuple[Node, bytes]]:
         """Yield the nodes that may be or contain secrets, each with the word that applies to it. A
@@ -217,8 +218,7 @@ class _Fields:
             is_inherited = inherited and (name.value != "name" or word == _DATA)
             item_word = inherited if is_inherited else self._word_of(name.value)
             if word not in WEAK_WORDS and not inherited:  # as in `password: {prod: hunter2}`
-                member = secret_names.qualified(word, f"/{name.value}".encode(errors="replace"))
-                item_word = secret_names.stronger(item_word, member)
+                item_word = secret_names.stronger(item_word, self._word_of_member(word, name.value))
             if item_word or not isinstance(item, Scalar):
                 yield item, item_word
         yield from self._secrets_by_relation(mapping, word)
@@ -264,3 +264,11 @@ class _Fields:
 def _word_of(name: str) -> bytes:
     encoded = name.encode(errors="replace")
     return secret_names.word_of(encoded) if secret_names.has_hint(encoded) else b""
+
+
+def _word_of_option(name: str) -> bytes:
+    return _word_of(name) if secret_names.OPTION.fullmatch(name.encode(errors="replace")) else b""
+
+
+def _word_of_member(word: bytes, name: str) -> bytes:
+    return secret_names.qualified(word, f"/{name}".encode(errors="replace"))

@@ -24,13 +24,12 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.secrets import base64_words, secret_names, secret_text
 from kvserver.admin.secrets.secret_fields import Document, Scalar, read_document
 from kvserver.admin.secrets.secret_text import Span
-from kvserver.admin.values.encodings import GZIP_MAGIC, from_gzip, read_gzip
-from kvserver.admin.values.size_limit import count_unpacked
+from kvserver.admin.values.encodings import GZIP_MAGIC, from_frame, from_gzip, read_gzip
 from kvserver.admin.values.value_check import is_text
 
 MASK = "••••••••".encode()
@@ -111,9 +110,8 @@ Replacement = Callable[[bytes], bytes]
 
 
 def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
-    plain = try_decompress(value)
+    plain = from_frame(value)
     if plain is not value:
-        count_unpacked(value, len(plain))
         shown = _replace_secrets(plain, replacement)
         return value if shown == plain else shown
     text = _kubernetes_text(value, replacement) if value.startswith(MAGIC) else None

@@ -1,4 +1,4 @@
-"""Removes gzip and base64 encoding from values, with a limit on the size of the result."""
+"""Removes compression and base64 from values, with a limit on the size of the result."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import gzip
 import io
 import zlib
 
+from kvserver.admin.kubernetes_objects.objects import try_decompress
 from kvserver.admin.values.size_limit import count_unpacked
 from kvserver.limits import INFLATED_BYTES_MAX
 
@@ -14,6 +15,14 @@ GZIP_MAGIC = b"\x1f\x8b"
 BLOCK_BYTES = 256 * 1024
 BASE64_BYTES_MIN = 8
 """Shorter values are too often valid base64 by accident."""
+
+
+def from_frame(value: bytes) -> bytes:
+    """Decompress a value that Kubernetes has compressed. Return any other value itself."""
+    plain = try_decompress(value)
+    if plain is not value:
+        count_unpacked(value, len(plain))
+    return plain
 
 
 def from_gzip(value: bytes) -> bytes | None:

@@ -1,7 +1,7 @@
 """Limits the size of what is decompressed while a value is masked, formatted or compared.
 
 A small value can contain any number of compressed parts, also inside each other, so its size is
-known only after it has been read. Outside of `limited`, as in kvctl, there is no limit."""
+known only after it has been read. Outside of `limited`, there is no limit."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class Output:
             write_binary(selected.SerializeToString())
         elif self.format == "table" and table is not None:
             titles = [title.upper() for title in table[0]]
-            write_lines([boxed(titles, table[1:]).removesuffix("\n")])
+            write_lines([boxed(titles, _escaped_cells(table[1:])).removesuffix("\n")])
         else:
             raise CommandFailed(f"{self.format} not supported as output format", EXIT_BAD_FORMAT)
         sys.stdout.buffer.flush()
@@ -79,7 +79,12 @@ class Output:
 
 def columns(titles: Sequence[str], rows: Rows) -> list[str]:
     """Format `rows` as the lines of an aligned table. The cells may contain untrusted text."""
-    return aligned(titles, [[one_line(cell) for cell in row] for row in rows])
+    titles, *rows = _escaped_cells([titles, *rows])
+    return aligned(titles, rows)
+
+
+def _escaped_cells(rows: Rows) -> Rows:
+    return [[one_line(cell) for cell in row] for row in rows]
 
 
 def write_lines(lines: Iterable[str | bytes]) -> None:

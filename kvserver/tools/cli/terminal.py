@@ -27,10 +27,9 @@ def escaped(text: str) -> str:
 
 
 def one_line(name: str | bytes) -> str:
-    """Return `name` for printing. On a terminal, newlines and other control characters are escaped,
-    so that a name can't fake further lines."""
-    text = os.fsdecode(name)
-    return escaped(text).replace("\n", "\\n") if sys.stdout.isatty() else text
+    """Return `name` for a report, with newlines and other control characters escaped, so that it
+    can't add lines. Output that scripts read back, such as that of `get`, must not use this."""
+    return escaped(os.fsdecode(name)).replace("\n", "\\n")
 
 
 class Terminal(io.RawIOBase):

@@ -35,7 +35,6 @@ from kvserver.tools.cli.kubernetes import (
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import aligned, human_size
-from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.maintenance import check_revision, hash_history
 
@@ -126,7 +125,7 @@ def extract(
     with open_database(path) as database:
         if keys_by_prefix:
             kvs = FileKeys(database, revision).read(keys_by_prefix.encode(), is_prefix=True)
-            write_lines(one_line(kv.key) for kv in kvs)
+            write_lines(kv.key for kv in kvs)
             return
         key_versions = [kv for revision_key, kv in versions(database, revision) if kv.key == name]
     if list_versions:

@@ -6,7 +6,9 @@ import base64
 import gzip
 import json
 import re
+import sys
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -229,6 +231,33 @@ def test_gzip_in_a_field_is_masked_unread_only_if_it_grows_enormously() -> None:
 def test_aliases_are_followed_without_expanding_them() -> None:
     levels = "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(60))
     assert b"hunter2" not in masked(f"a0: &a0 {{a: hunter2}}\n{levels}secrets: *a60".encode())
+
+
+@pytest.mark.parametrize(
+    "uses",
+    [b"list:\n" + b"- *name\n- c\n" * 100, b"token:\n" + b"  *name : c\n" * 100],
+    ids=["options", "fields"],
+)
+def test_long_name_is_searched_once_however_many_aliases_repeat_it(uses: bytes) -> None:
+    searches = []
+
+    def count_searches(frame: object, event: str, function: Any) -> None:
+        if event == "c_call" and function.__name__ == "encode":
+            searches.append(function.__self__.endswith("ab" * 500))
+
+    document = b"password: hunter2\nbase: &name --" + b"ab" * 500 + b"\n" + uses
+    sys.setprofile(count_searches)
+    try:
+        shown = masked(document)
+    finally:
+        sys.setprofile(None)
+    assert b"hunter2" not in shown
+    assert 0 < sum(searches) < 10
+
+
+def test_value_after_an_alias_of_a_secret_option_is_masked() -> None:
+    shown = masked(b"a: [&option --password, hunter1]\nb: [*option, hunter2, --port, '80']")
+    assert b"hunter" not in shown and b"80" in shown
 
 
 @pytest.mark.integration

@@ -379,7 +379,7 @@ def test_diff_does_not_take_a_form_feed_for_a_line_ending(done: Done) -> None:
     done("put", "form-feed", "a\nb")
     before = revision(done)
     done("put", "form-feed", "a\fb")
-    assert "\n+a\fb\n" in done("diff", "--raw", f"--from-rev={before}", "form-feed")
+    assert "\n+a\\fb\n" in done("diff", "--raw", f"--from-rev={before}", "form-feed")
 
 
 def test_import_of_long_keys_keeps_each_request_below_the_size_limit(done: Done) -> None:

@@ -15,9 +15,8 @@ from kvserver.platform.clock import utc
 from kvserver.platform.times import format_time
 from kvserver.proto import changes_pb2, kv_pb2
 from kvserver.tools.cli.arguments import UNSIGNED, Switch, bad_arguments
-from kvserver.tools.cli.output import Output
-from kvserver.tools.cli.printing import aligned
-from kvserver.tools.cli.terminal import escaped, one_line
+from kvserver.tools.cli.output import Output, columns
+from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.authors import (
     authors_of,
     first_revision_since,
@@ -154,11 +153,11 @@ def _format_rows(rows: list[dict[str, object]], no_address: str) -> list[str]:
         (
             str(row["revision"]),
             str(row["time"] or "unknown time"),
-            escaped(str(row["user"] or "-")).replace("\n", "\\n"),  # also in a pipe
+            str(row["user"] or "-"),
             str(row["address"] or no_address),
             str(row["request"] or "-"),
             f"{'deleted ' if row['type'] == 'DELETE' else ''}{one_line(row['key'])}",  # type: ignore[arg-type]
         )
         for row in rows
     ]
-    return aligned(shown_rows[0], shown_rows[1:]) if rows else []
+    return columns(shown_rows[0], shown_rows[1:]) if rows else []

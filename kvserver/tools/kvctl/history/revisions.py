@@ -3,8 +3,6 @@
 - `kvctl history` lists the changes of a key or range.
 - `kvctl diff` compares the keys under a prefix at two revisions.
 - `kvctl undelete` stores deleted keys again.
-
-In text output, secrets such as passwords are *masked*: replaced by a placeholder.
 """
 
 from __future__ import annotations
@@ -13,20 +11,13 @@ import gc
 import os
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache, partial
 
 import click
 
 from kvserver.admin.batches import Change, Leased
-from kvserver.admin.history.change_summary import summarize, unpacked_pair
 from kvserver.admin.history.changes import paired
-from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, try_decompress
-from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.secrets.secret_masks import labelled, masked, masked_pair
-from kvserver.admin.values.line_diff import hunks
-from kvserver.admin.values.value_diff import Difference
 from kvserver.client import CallFailed
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
@@ -52,6 +43,12 @@ from kvserver.tools.kvctl.backup import (
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.guarded_writes import write_if_unmodified
 from kvserver.tools.kvctl.history.past_changes import ALL_OPTION, BACKUP_ADVICE, PastChanges
+from kvserver.tools.kvctl.history.value_text import (
+    SHOW_SECRETS_OPTION,
+    change_summary,
+    changed_lines,
+    size_text,
+)
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
@@ -60,9 +57,6 @@ from kvserver.tools.kvctl.ranges import (
     restoring_changes,
 )
 
-SHOWN_CHARACTERS = 60
-DIFFERENCE_CHARACTERS_MAX = 300
-"""A longer difference that spans several lines is printed as a unified diff."""
 DELETE = kv_pb2.Event.DELETE
 
 
@@ -88,6 +82,7 @@ def _rare_garbage_collection() -> Iterator[None]:
 @ALL_OPTION
 @BACKUP_OPTION
 @TIMELINE_OPTION
+@SHOW_SECRETS_OPTION
 @_rare_garbage_collection()
 def history(
     settings: CtlSettings,
@@ -97,6 +92,7 @@ def history(
     is_all: bool,
     backup_url: str,
     timeline: int,
+    show_secrets: bool,
 ) -> None:
     check_backup_options(backup_url, timeline)
     key, range_end = key_range(arguments, is_prefix=prefix)
@@ -117,7 +113,7 @@ def history(
             compacted = past.compacted
             note = f"The changes up to revision {compacted} are compacted; {BACKUP_ADVICE}"
     data = list(map(_event_data, events)) if output.format == "json" else None
-    output.show(_history_lines(events, compacted), data=data)
+    output.show(_history_lines(events, compacted, show_secrets), data=data)
     if note:
         click.echo(note, err=True)
 
@@ -133,7 +129,7 @@ def _event_data(event: kv_pb2.Event) -> dict[str, object]:
     }
 
 
-def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
+def _history_lines(events: list[kv_pb2.Event], compacted: int, show_secrets: bool) -> Iterator[str]:
     width = len(str(events[0].kv.mod_revision)) if events else 0
     lines = []
     previous: dict[bytes, bytes] = {}
@@ -141,45 +137,14 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
         kv = event.kv
         description = "deleted"
         if event.type != DELETE:
-            summary = _change_summary(kv.key, previous.get(kv.key, b""), kv.value)
+            before = previous.get(kv.key, b"")
+            summary = change_summary(kv.key, before, kv.value, show_secrets=show_secrets)
             description = f"version {kv.version}, {summary}"
         lines.append(f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {description}")
         previous[kv.key] = kv.value
     yield from reversed(lines)
     if compacted:
         yield f"{compacted:{width}}  compacted; older changes are gone"
-
-
-def _change_summary(key: bytes, before: bytes, after: bytes) -> str:
-    """Describe in one line how a key's value changed: the new size and the first difference. If the
-    new value is short plain text, show the whole value instead."""
-    if not before:
-        return _value_summary(key, after)
-    differences = summarize(labelled(key, before), labelled(key, after)).differences
-    is_plain = not any(difference.path or difference.is_hidden for difference in differences)
-    if not differences or (is_plain and len(after) <= SHOWN_CHARACTERS):
-        return _value_summary(key, after)
-    text = _change_line(differences[0])
-    if len(text) > 2 * SHOWN_CHARACTERS:
-        text = text[: 2 * SHOWN_CHARACTERS] + "…"
-    more = f", and {len(differences) - 1} more" if len(differences) > 1 else ""
-    return f"{human_size(len(after))}: {text}{more}"
-
-
-def _change_line(change: Difference) -> str:
-    # Escape lone surrogates, which a JSON string can contain but UTF-8 can't encode.
-    return str(change).replace("\n", "\\n").encode(errors="backslashreplace").decode()
-
-
-def _value_summary(key: bytes, value: bytes) -> str:
-    """Describe a value by its size and its quoted first characters. Secrets are masked."""
-    content = masked(labelled(key, try_decompress(value)))
-    # A UTF-8 character has up to 4 bytes. One more character shows that the value is longer.
-    start = content[: 4 * (SHOWN_CHARACTERS + 1)].decode(errors="surrogateescape")
-    shown = quoted(start[: SHOWN_CHARACTERS + 1])[1:-1]
-    if len(shown) > SHOWN_CHARACTERS:
-        shown = shown[:SHOWN_CHARACTERS] + "…"
-    return f'{human_size(len(value))}: "{shown}"'
 
 
 # -- diff
@@ -195,6 +160,7 @@ def _value_summary(key: bytes, value: bytes) -> str:
 @click.option("--to-rev", type=UNSIGNED, default=0, help="the later revision (default: now)")
 @Switch.option("--raw", help="print whole lines, like diff -u, instead of fields and words")
 @backup_options
+@SHOW_SECRETS_OPTION
 @_rare_garbage_collection()
 def diff(
     settings: CtlSettings,
@@ -205,6 +171,7 @@ def diff(
     at: str,
     backup_url: str,
     timeline: int,
+    show_secrets: bool,
 ) -> None:
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, timeline)
@@ -245,6 +212,7 @@ def diff(
             after.value if after else None,
             (from_rev, later_rev),
             is_raw=raw,
+            show_secrets=show_secrets,
         )
     )
 
@@ -256,11 +224,12 @@ def _diff_lines(
     revisions: tuple[int, int],
     *,
     is_raw: bool,
+    show_secrets: bool,
 ) -> Iterator[str]:
     """Yield the lines of `kvctl diff` for one key."""
     name = quoted(key)[1:-1]
     from_rev, to_rev = revisions
-    lines = changed_lines(key, before, after, is_raw=is_raw)
+    lines = changed_lines(key, before, after, is_raw=is_raw, show_secrets=show_secrets)
     if lines is None:
         sizes = f"{size_text(before)} at {from_rev}, {size_text(after)} at {to_rev}"
         yield f"Binary value {name} differs: {sizes}"
@@ -268,59 +237,6 @@ def _diff_lines(
     yield f"--- {name}\trevision {from_rev}" if before is not None else "--- /dev/null"
     yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
     yield from lines
-
-
-def size_text(value: bytes | None) -> str:
-    return "missing" if value is None else human_size(len(value))
-
-
-def changed_lines(
-    key: bytes, before: bytes | None, after: bytes | None, *, is_raw: bool = False
-) -> list[str] | None:
-    """Describe how a value changes, with secrets masked. Return None if it is binary.
-
-    `before` is None if the key is created, and `after` is None if it is deleted. In these cases,
-    and with `is_raw`, the result is a unified diff. Otherwise it lists the changed fields or
-    words, unless that would join many lines into one."""
-    old_stored = b"" if before is None else labelled(key, before)
-    new_stored = b"" if after is None else labelled(key, after)
-    summary = summarize(old_stored, new_stored)
-    described = list(map(_change_line, summary.differences))
-    if summary.is_formatting:
-        described = ["\\ Only the formatting changed"]
-    old_value, new_value = unpacked_pair(old_stored, new_stored)
-    old_lines = old_value.splitlines()
-    new_lines = new_value.splitlines()
-    # A difference within one line has its old and new text, and the name of its field.
-    one_line_max = 3 * max(map(len, old_lines + new_lines), default=0)
-    if any(len(text) > max(DIFFERENCE_CHARACTERS_MAX, one_line_max) for text in described):
-        described = []
-    if described and not is_raw and old_lines != new_lines:
-        return described
-    old_value, new_value = map(_readable, masked_pair(old_value, new_value))
-    try:
-        old = [line.decode() for line in old_value.splitlines()]
-        new = [line.decode() for line in new_value.splitlines()]
-    except UnicodeDecodeError:
-        return None
-    if before is not None and after is not None and old == new and old_value != new_value:
-        return ["\\ Only the line endings differ"]
-    if described and not is_raw:
-        return described
-    lines = []
-    for hunk in hunks(old, new):
-        lines += [hunk.header, *(sign + line for sign, line in hunk.lines)]
-    if any(change.is_hidden for change in summary.differences):
-        lines.append("\\ Hidden text changed; a mask can also cover the text after a secret")
-    return lines
-
-
-def _readable(value: bytes) -> bytes:
-    """Return a Kubernetes object as YAML, and any other value unchanged."""
-    if value.startswith(MAGIC):
-        with suppress(ObjectError):
-            return to_yaml(decode(value)).encode()
-    return value
 
 
 # -- undelete
@@ -339,6 +255,7 @@ def _readable(value: bytes) -> bytes:
 @BACKUP_OPTION
 @TIMELINE_OPTION
 @LEASED_OPTION
+@SHOW_SECRETS_OPTION
 @Switch.option("--yes", "-y", help="don't ask for confirmation")
 def undelete(
     settings: CtlSettings,
@@ -349,6 +266,7 @@ def undelete(
     backup_url: str,
     timeline: int,
     leased: Leased,
+    show_secrets: bool,
     yes: bool,
 ) -> None:
     check_backup_options(backup_url, timeline)
@@ -398,10 +316,9 @@ def undelete(
     if from_cluster:
         export_advice = _export_advice(arguments[0], from_cluster, leased)
     _require_room(connection, changes, export_advice)
-    write_lines(
-        f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}"
-        for change in changes
-    )
+    for change in changes:
+        summary = change_summary(change.key, b"", change.value or b"", show_secrets=show_secrets)
+        write_lines([f"{one_line(change.key)}  {summary}"])
     require_writable(connection, changes)
     if uses_backup:
         click.echo(

@@ -45,7 +45,7 @@ from kvserver.tools.kvctl.applying import (
 )
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.guarded_writes import write_if_unmodified
-from kvserver.tools.kvctl.history.revisions import changed_lines, size_text
+from kvserver.tools.kvctl.history.value_text import SHOW_SECRETS_OPTION, changed_lines, size_text
 from kvserver.tools.kvctl.imports.directory import LIMIT_ADVICE, Directory, without_line_end
 from kvserver.tools.kvctl.ranges import (
     LEASED_OPTION,
@@ -118,6 +118,7 @@ def _only_once(_: click.Context, option: click.Parameter, values: Sequence[str])
 @LEASED_OPTION
 @Switch.option("--only-new", help="store only the keys that don't exist, and change no other key")
 @Switch.option("--diff", help="show how the values change, with secrets masked")
+@SHOW_SECRETS_OPTION
 @apply_options(
     "the exact number of keys that --prune deletes; required if they are more than half of the "
     "keys under the prefix, or outside the folder of the file's keys"
@@ -134,6 +135,7 @@ def import_keys(
     leased: Leased,
     only_new: bool,
     diff: bool,
+    show_secrets: bool,
     apply: ApplyOptions,
 ) -> None:
     names = list(dict.fromkeys(arguments)) or [STANDARD_INPUT]
@@ -166,7 +168,15 @@ def import_keys(
     _require_fitting(changes, bytes_max)
 
     is_listed = names != [STANDARD_INPUT] or apply.dry_run or diff or bool(prune)
-    write_lines(_preview(changes, comparison.old_values, is_listed=is_listed, has_diff=diff))
+    write_lines(
+        _preview(
+            changes,
+            comparison.old_values,
+            is_listed=is_listed,
+            has_diff=diff,
+            show_secrets=show_secrets,
+        )
+    )
     for warning in scope.value_warnings() + warnings:
         _warn(warning)
     counts = Counter(change.kind for change in changes)
@@ -302,7 +312,12 @@ class _Comparison:
 
 
 def _preview(
-    changes: Iterable[Change], old_values: Mapping[bytes, bytes], *, is_listed: bool, has_diff: bool
+    changes: Iterable[Change],
+    old_values: Mapping[bytes, bytes],
+    *,
+    is_listed: bool,
+    has_diff: bool,
+    show_secrets: bool,
 ) -> Iterator[str]:
     for change in changes:
         before = old_values.get(change.key)
@@ -310,12 +325,12 @@ def _preview(
         if is_listed:
             yield f"{SIGNS[change.kind]} {one_line(change.key)}"
         if has_diff:
-            lines = changed_lines(change.key, before, after)
+            lines = changed_lines(change.key, before, after, show_secrets=show_secrets)
             if lines is None:
                 lines = [f"binary value: {size_text(before)} → {size_text(after)}"]
             yield from (f"    {line}" for line in lines if not _is_needless_header(line, change))
         if after is not None and (warning := syntax_warning(change.key, before, after)):
-            yield f"! {one_line(change.key)}: {warning}"
+            yield f"! {one_line(change.key)}: {one_line(warning)}"
 
 
 def _is_needless_header(line: str, change: Change) -> bool:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import base64
+import gzip
 import json
+import os
 import re
 import shlex
 from pathlib import Path
@@ -64,6 +67,49 @@ def test_diff_history_and_undelete_mask_the_same_secrets(done, key, shape) -> No
         assert "hunter" not in output
     done("del", key)
     assert "hunter" not in done("undelete", key)
+
+
+@pytest.mark.parametrize(("key", "shape"), [("all", b'{"pwd":"%b"}'), ("all/password", b"%b")])
+def test_show_secrets_turns_off_the_masks_of_every_command(done, key, shape) -> None:
+    revision = put(done, key, shape % b"hunter1")
+    put(done, key, shape % b"hunter2")
+    diff = ("diff", f"--from-rev={revision}", key)
+    for command in (diff, (*diff, "--raw"), ("history", key)):
+        output = done(*command, "--show-secrets")
+        assert "hunter1" in output and "hunter2" in output
+    entry = json.dumps({"key": key, "value": (shape % b"hunter3").decode()}).encode()
+    preview = ("import", "--format=ndjson", "--dry-run", "--diff")
+    assert "hunter" not in done(*preview, stdin=entry)
+    assert "hunter3" in done(*preview, "--show-secrets", stdin=entry)
+    done("del", key)
+    assert "hunter2" in done("undelete", key, "--show-secrets")
+
+
+def test_value_with_too_much_compressed_data_is_not_searched_or_shown(done) -> None:
+    texts = (os.urandom(1000).hex().encode() + b" a" * 25_000 for _ in range(100))
+    parts = [base64.b64encode(gzip.compress(text)) for text in texts]
+    revision = put(done, "packed", b"small")
+    put(done, "packed", b"password: hunter2\nparts: " + b" ".join(parts))
+    newest, oldest = done("history", "packed").splitlines()
+    assert newest.endswith("kB: too much compressed data to summarize")
+    assert oldest.endswith('"small"')
+    difference = done("diff", f"--from-rev={revision}", "packed").splitlines()[2:]
+    assert difference == ["\\ Too much compressed data to compare"]
+
+
+def test_diff_compares_compressed_values_that_are_too_large_for_history(done) -> None:
+    for replicas in (3, 5):
+        document = json.dumps({"notes": "." * 400_000, "replicas": replicas})
+        revision = put(done, "large", gzip.compress(document.encode()))
+    assert "too much compressed data" in done("history", "large")
+    assert done("diff", f"--from-rev={revision - 1}", "large").endswith("replicas: 3 → 5\n")
+
+
+def test_history_names_the_changed_field_of_a_compressed_value(done) -> None:
+    for replicas in (3, 5):
+        document = json.dumps({"notes": "." * 100_000, "replicas": replicas})
+        put(done, "gzip", gzip.compress(document.encode()))
+    assert done("history", "gzip").splitlines()[0].endswith("replicas: 3 → 5")
 
 
 def test_undelete_that_does_not_fit_names_the_export(tmp_path: Path, monkeypatch) -> None:
