@@ -38,9 +38,10 @@ class Search:
         """Read a search from URL parameters. Raises InvalidInput if a parameter is malformed."""
         view_options = ViewOptions.from_query(query)
         text = query.get("q", "")
-        if not in_values:  # a name matches if it has the words in this order
-            text = "*".join(text.split()) or text
-        needle = Needle.parse(text, query.get("case") != "match", in_values)
+        words = [text] if in_values or not text.strip() else text.split()
+        ignores_case = query.get("case") != "match"
+        first, *others = (Needle.parse(word, ignores_case, in_values) for word in words)
+        needle = replace(first, other_words=tuple(others))
         progress = Progress(
             revision=view_options.revision or number_of(query.get("pin", "")),
             last_key=bytes_of(query.get("after", "")) or None,

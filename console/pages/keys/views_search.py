@@ -124,7 +124,8 @@ def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
     The page can then link to the list of those keys, which needs no scan. This is checked only in
     the first step of a search in all key names, and only if the text has no wildcard."""
     needle = wanted.needle
-    if wanted.progress.scanned or wanted.prefix or needle.in_values or needle.following:
+    has_parts = needle.following or needle.other_words
+    if wanted.progress.scanned or wanted.prefix or needle.in_values or has_parts:
         return b""
     reader = request.reader.reading(is_serializable=wanted.view_options.is_serializable)
     with suppress(Denied):

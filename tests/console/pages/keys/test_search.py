@@ -252,10 +252,11 @@ def test_search_step_ends_when_its_time_for_excerpts_is_used_up(slow_cpu) -> Non
         ("payments ", ["prod payments", "prod/payments"]),
         ("prod  payments", ["prod payments", "prod/payments"]),
         ("prod\\x20payments", ["prod payments"]),
-        ("payments prod", []),
+        ("payments prod", ["prod payments", "prod/payments"]),
+        ("payments*prod", []),
     ],
 )
-def test_search_for_names_finds_words_in_their_order(as_viewer, store, prefix, text, found) -> None:
+def test_search_for_names_finds_words_in_any_order(as_viewer, store, prefix, text, found) -> None:
     store.put_all({prefix + name: b"v" for name in (b"prod/payments", b"prod payments", b"prod")})
     page = as_viewer.get(reverse("key_search", args=["one"]), {"prefix": show(prefix), "q": text})
     assert texts(page, ".keys .name") == [show(prefix) + name for name in found]

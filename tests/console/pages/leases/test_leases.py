@@ -232,6 +232,11 @@ def test_lock_leads_to_its_lease_and_revoking_names_the_lock(as_editor, store, p
     assert "releases-lock" not in states(as_editor.get(url("revoke_lease", other)))
 
 
+def test_filter_without_locks_links_to_all_locks(as_viewer, prefix) -> None:
+    page = as_viewer.get(reverse("locks", args=["one"]), {"prefix": prefix.decode()})
+    assert links(select(page, "[data-state=no-match]")[0]) == [reverse("locks", args=["one"])]
+
+
 @pytest.mark.parametrize(("count", "state"), [(2, "no-match"), (3, "too-many-keys")])
 def test_filter_denies_leases_only_after_a_whole_search(
     as_viewer, store, prefix, monkeypatch, count: int, state: str
