@@ -25,7 +25,7 @@
   async function refresh(form, signal) {
     const url = new URL(form.getAttribute("action") ?? "", location);
     url.search = new URLSearchParams(new FormData(form));
-    const html = await fetch(url, { signal })
+    const html = await fetch(url, { signal, headers: { "X-Refresh": "1" } })
       .then((response) => response.text())
       .catch(() => "");
     if (signal.aborted || !form.isConnected) return;

@@ -87,6 +87,9 @@ def context(request: HttpRequest) -> dict[str, Any]:
         "is_dialog": request.headers.get("HX-Target") == "dialog",
         "reload_path": reload_path(request) if request.method == "POST" else "",
     }
+    if "HX-Request" in request.headers or "X-Refresh" in request.headers:
+        # Rendering a message deletes it, and a script keeps only a part of the page.
+        page["messages"] = ()
     account = getattr(request, "user", None)
     if not isinstance(account, Account):
         return page
