@@ -38,15 +38,15 @@ from console.equivalents.command import Command
 from console.jobs.transfer.outcome import move_at
 from console.models import Cluster, Job
 from console.monitoring.alerts import console_verdict
-from console.monitoring.authors import changes_of
+from console.monitoring.authors import Change, changes_of
 from console.monitoring.recorder import leader_tenure
 from console.monitoring.summary import endpoints_to_add, last_poll, verdict_of
-from console.web import change_rows, key_urls
+from console.web import key_urls
 from console.web.confirmation import typed_name
 from console.web.forms import Form, is_never_shown
 from console.web.help import guide_url
 from console.web.icons import PATHS
-from console.web.visibility import may_open, visible_jobs
+from console.web.visibility import may_open
 from kvserver import guides
 from kvserver.admin.health.facts import Server
 from kvserver.admin.health.model import Health
@@ -234,12 +234,11 @@ def with_nums(text: str) -> SafeString:
 
 
 @register.simple_tag(takes_context=True)
-def moving_job(context: Context, row: change_rows.Row) -> Job | None:
-    """The job whose move of keys is the change in `row`, if the account may see that job."""
-    request = context["request"]
-    jobs = visible_jobs(request.cluster, request.user)
-    job = move_at(jobs, row.entry.revision) if row.entry.deletions else None
-    return job if job and row.change.is_by(job.account_name) else None
+def moving_job(context: Context, revision: int, change: Change | None = None) -> Job | None:
+    """The job that moved keys at `revision`, if the account may see that job. The default for
+    `change` comes from the template variable `changes`."""
+    job = move_at(context["moves"], revision)
+    return job if job and (change or context["changes"][revision]).is_by(job.account_name) else None
 
 
 class Shortened(list[Any]):
@@ -289,6 +288,17 @@ def duration(seconds: float | None) -> str:
     if left < 86400:
         return f"{left // 3600}\N{NO-BREAK SPACE}h {left % 3600 // 60:02d}\N{NO-BREAK SPACE}min"
     return f"{left // 86400}\N{NO-BREAK SPACE}d {left % 86400 // 3600}\N{NO-BREAK SPACE}h"
+
+
+@register.filter
+def duration_in_words(seconds: int) -> str:
+    """Spell out a duration without rounding: 5400 → 1 hour 30 minutes."""
+    parts = []
+    for unit, size in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
+        count, seconds = divmod(seconds, size)
+        if count:
+            parts.append(f"{count:,} {unit}{pluralize(count)}")
+    return " ".join(parts)
 
 
 @register.filter

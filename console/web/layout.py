@@ -13,7 +13,7 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.web.help import guide_of, help_of
 from console.web.redirects import reload_path
-from console.web.visibility import sees_all_results
+from console.web.visibility import sees_all_results, visible_moves
 
 THEMES = ("system", "light", "dark")
 THEME_COOKIE = "keydeck_theme"
@@ -107,6 +107,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
         **editing(cluster, role),
         "is_admin": account.is_admin,
         "sidebar": sidebar(account, cluster, role),
+        "moves": visible_moves(cluster, account) if cluster else (),  # read once, if it is used
         "firing_count": Alert.objects.visible_to(account).firing().count,
         "cluster_crumbs": [name for _, pages in CLUSTER_PAGES for name, _, _ in pages],
     }

@@ -27,6 +27,11 @@ def visible_jobs(cluster: Cluster, account: Account | None) -> QuerySet[Job]:
     return jobs if sees_all_results(cluster, account) else jobs.filter(account=account)
 
 
+def visible_moves(cluster: Cluster, account: Account) -> QuerySet[Job]:
+    jobs = visible_jobs(cluster, account)
+    return jobs.filter(lane=Job.Lane.KEYS, steps__0__written__has_key="move")
+
+
 def may_open(cluster: Cluster, account: Account, route: str) -> bool:
     """Whether the access rule of a cluster's page admits the account, so that it gets a link."""
     rule = resolve(reverse(route, args=[cluster.slug])).func.access_rule  # type: ignore[attr-defined]

@@ -418,6 +418,15 @@
   document.addEventListener("htmx:load", countSelected);
   addEventListener("pageshow", countSelected);
 
+  // --- the next page of a key's versions keeps the version that is chosen under "To" -------------
+  document.addEventListener("click", ({ target }) => {
+    const link = target.closest("#earlier-versions");
+    if (!link) return;
+    const query = new URLSearchParams(link.search);
+    query.set("b", link.closest("form").elements.b.value);
+    link.search = query;
+  });
+
   // --- continue a search until it ends or the user stops it --------------------------------------
   async function runScan(area, button) {
     const scan = new AbortController();
@@ -425,7 +434,8 @@
     button.textContent = "Stop";
     button.onclick = () => scan.abort();
     while (area.dataset.next) {
-      const html = await fetch(area.dataset.next, { signal: scan.signal })
+      const headers = { "X-Refresh": "1" };
+      const html = await fetch(area.dataset.next, { signal: scan.signal, headers })
         .then((response) => response.text())
         .catch(() => null);
       if (html === null || !area.isConnected) break; // stopped, offline, or replaced

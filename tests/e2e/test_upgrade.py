@@ -213,7 +213,8 @@ def check_jobs(console: ServeProcess, admin: Visitor, client: Client, jobs: dict
     if "undone" in jobs:
         undone = f"/c/local/keys/jobs/{jobs['undone']}"
         page = admin.open(undone)
-        assert "Delete /undone/" in page and f"{undone}/undo" not in page
+        assert "Delete /undone/" in page and "Undo started" in page
+        assert "There is nothing to restore" in admin.open(f"{undone}/undo")
 
     apply(jobs["preview"])
     assert (folder("/draft/"), folder("/final/")) == ({}, numbered(3))

@@ -23,8 +23,8 @@ class Caution(IntFlag):
     NEIGHBOUR = 1
     """The key matches the prefix, but is in another folder, like /prod-eu/a for /prod."""
     CHANGED = 2
-    """The key was written again after the change that is being undone, or after an earlier
-    preview."""
+    """The key no longer has the value or the lease that the change to undo gave it, or it was
+    written after an earlier preview."""
     TAKEN = 4
     """A key with the new name already exists."""
     LEASED = 8

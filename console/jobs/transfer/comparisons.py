@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache
 from itertools import chain, groupby, islice
 from typing import TypeVar
@@ -38,6 +38,7 @@ from console.domain.transfer.differences import (
 )
 from console.domain.transfer.prefixes import common_folder
 from console.jobs.transfer.plan import Expired, Plan, open_plan
+from kvserver.admin.batches import Change
 from kvserver.admin.history.changes import paired
 from kvserver.admin.imports.key_files import KeyFileEntry, key_digest, read_entries, read_items
 from kvserver.admin.imports.scope import ImportScope, syntax_warning
@@ -294,26 +295,18 @@ def to_revision(
                 yield found.under(name) if found else None
 
 
-@dataclass(frozen=True, slots=True)
-class _Write:
-    """A past write of a key. `revision` is 0 if it is unknown whether the write was applied. A put
-    is then recognized by its `value` instead."""
-
-    key: bytes
-    is_deletion: bool
-    revision: int
-    value: bytes | None = None
-
-    def is_still_current(self, now: Key | None) -> bool:
-        """Whether the key is still as this write left it. `now` is its current version."""
-        if now is None or self.is_deletion:
-            return now is None and self.is_deletion
-        return now.mod_revision == self.revision if self.revision else now.value == self.value
+def _is_as_written(write: Change, old: Key | None, now: Key | None) -> bool:
+    """Whether a key has the value and the lease that a past write gave it. `old` is the key before
+    that write. Revisions aren't compared, because an undo and a redo change them too."""
+    if now is None:
+        return write.value is None
+    lease = old.lease if old and write.keeps_lease else write.lease
+    return (now.value, now.lease) == (write.value, lease)
 
 
 def _undo_differences(
     reader: Reader,
-    steps: Iterable[list[_Write]],
+    steps: Iterable[list[Change]],
     before: int,
     may_attach: Callable[[int], bool],
     *,
@@ -336,25 +329,27 @@ def _undo_differences(
                 difference(old[write.key], now[write.key], may_attach, restores=True)
                 for write in step
             ]
+            is_intact = [_is_as_written(write, old[write.key], now[write.key]) for write in step]
             is_move = len(step) == 2
             if is_move and any(found):
                 new_name, old_name = step
                 moved = now[new_name.key]
-                if moved and (moves_edits or new_name.is_still_current(moved)):
+                if moved and (moves_edits or is_intact[0]):
                     back = move(moved, old_name.key, now[old_name.key])
                     found = [with_old_key_restored(back, old[moved.key], may_attach)]
-            has_changed = not all(write.is_still_current(now[write.key]) for write in step)
+            has_changed = not all(is_intact)
             for undoing in found:
                 yield undoing.with_caution(Caution.CHANGED, when=has_changed) if undoing else None
 
 
-def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
+def _steps_of(events: Iterable[Event]) -> list[list[Change]]:
     """Group the events of one revision into steps to undo. A put and a deletion with the same value
     and lease form one step, a move. Every other event is a separate step."""
-    steps: list[list[_Write]] = []
-    unpaired: dict[tuple[bool, bytes, int], deque[list[_Write]]] = defaultdict(deque)
+    steps: list[list[Change]] = []
+    unpaired: dict[tuple[bool, bytes, int], deque[list[Change]]] = defaultdict(deque)
     for event in events:
-        step = [_Write(event.key, event.is_delete, event.revision)]
+        now = event.now
+        step = [Change(event.key, 0, now.value, now.lease) if now else Change(event.key, 0, None)]
         version = event.prev if event.is_delete else event.now
         if version:
             content = (key_digest(version.value or b""), version.lease)
@@ -462,18 +457,7 @@ def _undo_differences_of_plan(reader: Reader, token: str) -> Differences:
         if first is not None:
             check_cluster(reader, earlier, first.difference.key)
         for before, rows in groupby(earlier.sent(), lambda row: row.before):
-            steps = (
-                [
-                    _Write(
-                        change.key,
-                        is_deletion=change.value is None,
-                        revision=before + 1 if row.is_written else 0,
-                        value=change.value,
-                    )
-                    for change in row.difference.changes
-                ]
-                for row in rows
-            )
+            steps = (row.difference.changes for row in rows)
             yield from _undo_differences(reader, steps, before, may_attach, moves_edits=True)
 
 

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 
 from django import forms
 from django.http import HttpRequest
 
+from console.monitoring.time_lookup import END_OF_SECOND
+from console.pages.transfer.forms import FolderField
 from console.web.change_filter import MAIN_INPUT, FilterForm
-from console.web.forms import CodeInput, KeyField, NumberField, ParsedField
+from console.web.forms import CodeInput, NumberField, ParsedField
 from console.web.key_urls import number_of
 from console.web.revision_field import time_of
 from kvserver.client.key_ranges import KeyRange, one_key, prefix_range
+
+WHOLE_MINUTE = re.compile(r"(?<![\d:+-])\d\d?:\d\d(?![\d:])")
 
 
 class PeriodField(ParsedField):
@@ -27,15 +32,18 @@ class PeriodField(ParsedField):
     def parse(self, text: str) -> int | datetime | None:
         if not text.strip():
             return None
-        return time_of(text, is_since=self.is_since) or number_of(text.strip())
+        time = time_of(text, is_since=self.is_since)
+        if time and not self.is_since and WHOLE_MINUTE.search(text):
+            return time.replace(second=59, microsecond=END_OF_SECOND)
+        return time or number_of(text.strip())
 
 
 class HistoryForm(FilterForm):
     """The page is about `key` if it is given, and otherwise about `prefix`. `at` and `older` say
     where a later page begins (older.py)."""
 
-    prefix = KeyField(label="Prefix", required=False, widget=CodeInput(MAIN_INPUT))  # type: ignore[assignment]
-    key = KeyField(label="Key", required=False, widget=CodeInput(MAIN_INPUT))
+    prefix = FolderField(label="Prefix", required=False, widget=CodeInput(MAIN_INPUT))  # type: ignore[assignment]
+    key = FolderField(label="Key", required=False, widget=CodeInput(MAIN_INPUT))
     since = PeriodField("From", is_since=True)
     until = PeriodField("To")
     at = NumberField(label="Page", required=False, widget=forms.HiddenInput)

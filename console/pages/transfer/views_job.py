@@ -23,7 +23,7 @@ from console.domain.byte_text import parse
 from console.domain.job_data import PlanResult, Reason, WriteStep
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan
-from console.jobs.transfer.outcome import kind_of, outcome_of
+from console.jobs.transfer.outcome import kind_of, outcome_of, undos_of
 from console.jobs.transfer.plan import APPLIED_SECONDS, Expired, PlanFacts, open_plan, path_of
 from console.jobs.transfer.write_job import PLAN_LANES, has_written
 from console.models import Job
@@ -73,9 +73,11 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
     # "Unconfirmed" means that the outcome of the job's last write is unknown.
     is_unconfirmed = is_ended_write_job and step.get("is_unconfirmed")
     outcome = None if is_compare else outcome_of(job)
-    later = outcome.later if outcome else None
-    is_undoable = has_written(job) and not (outcome and outcome.state == "undone")
+    later = [outcome.resumed_by] if outcome and outcome.resumed_by else []
+    later += undos_of(job)
+    is_undoable = has_written(job)
     is_compacted = is_undoable and has_plan and _is_compacted(request, job)
+    visible = visible_jobs(job.cluster, request.user)
     return {
         "job": job,
         "cluster": job.cluster,
@@ -88,7 +90,7 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "was_full": result.get("reason") == Reason.FULL,
         "was_denied": result.get("reason") == Reason.DENIED,
         "outcome": outcome,
-        "may_open_later": later and visible_jobs(job.cluster, request.user).contains(later),
+        "later": [(other, kind_of(other), visible.contains(other)) for other in later],
         "left": 0 if is_compare or later else step["total"] - step["done"],
         "has_plan": has_plan,
         "may_undo": is_undoable and has_plan and not is_compacted,
@@ -139,8 +141,8 @@ def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     together."""
     job_row = _job(request, job)
     result = _result(job_row)
-    title = result["title"]
-    title = title.removeprefix("Undo: ") if title.startswith("Undo: ") else f"Undo: {title}"
+    verb = "Redo" if kind_of(job_row) == "Undo" else "Undo"
+    title = f"{verb}: {result['title'].removeprefix('Undo: ').removeprefix('Redo: ')}"
     parts = Job.objects.filter(lane=Job.Lane.KEYS, result__first=result["first"])
     jobs = list(parts.order_by("-pk"))
     arguments = {"applied": [_result(part)["plan"] for part in jobs]}

@@ -53,6 +53,16 @@ def test_user_can_restore_an_old_version_by_keyboard_and_undo_the_restore(
     assert served_store.get(KEY).value == b"line one\nline 2\n"
 
 
+def test_version_chosen_under_to_stays_chosen_on_the_next_page(tab: Visit, served_store) -> None:
+    written = [served_store.put(b"/paged/key", b"%d" % number) for number in range(60)]
+    tab.open("/c/local/key/history?key=/paged/key")
+    tab.page.get_by_label(f"Compare to revision {written[55]}", exact=True).check()
+    tab.page.get_by_role("link", name="Earlier versions").click()
+    tab.page.get_by_label(f"Compare from revision {written[2]}", exact=True).check()
+    tab.page.get_by_role("button", name="Compare versions").click()
+    expect(tab.page.locator("#compare .what-changed")).to_have_text("2 → 55")
+
+
 def test_user_can_find_and_restore_a_deleted_key(tab: Visit, served_store, versions) -> None:
     tab.open("/c/local/keys")
     page = tab.page

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 
 import pytest
+from django.utils import timezone
 
 from console.cluster_api import Reader, events, timeline
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import AuditRow
+from console.pages.history.forms import PeriodField
 from console.web.change_rows import PAGE_ROWS_MAX
 from kvserver.admin.history import changes
 from kvserver.admin.history.change_summary import summarize
@@ -289,6 +291,27 @@ def test_period_that_ends_before_it_begins_is_an_error(as_viewer, since, until) 
     assert errors(as_viewer.get("/c/one/history", {"since": since, "until": until})) == {"until"}
     for end in since, until:
         assert not errors(as_viewer.get("/c/one/history", {"since": end, "until": end}))
+
+
+@pytest.mark.parametrize(
+    ("text", "end"),
+    [
+        ("2026-03-02 20:16", "20:16:59.999999"),
+        ("2026-03-02T21:16+01:00", "20:16:59.999999"),
+        ("2026-03-02 21:16:05 +01:00", "20:16:05.999999"),
+    ],
+)
+def test_period_includes_its_last_minute(text: str, end: str) -> None:
+    with timezone.override("UTC"):
+        assert str(PeriodField("To").clean(text).time()) == end
+        assert PeriodField("From", is_since=True).clean(text).second < 59
+
+
+def test_pasted_prefix_is_trimmed(as_viewer, store, prefix) -> None:
+    plain, spaced = store.put(prefix + b"a", b"v"), store.put(prefix + b" b", b"v")
+    for ending, found in (" ", [spaced, plain]), ("\\x20", [spaced]):
+        page = as_viewer.get("/c/one/history", {"prefix": show(prefix) + ending})
+        assert revisions(page.text) == found
 
 
 def test_both_tabs_keep_and_apply_the_filters(as_viewer, store, prefix) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from datetime import timedelta
 
@@ -28,6 +29,7 @@ from tests.console.support.previews import (
     listed,
     press,
     refuse,
+    upload,
     values,
 )
 
@@ -277,17 +279,74 @@ def test_job_is_undone_only_from_its_page(as_editor, prefix, page) -> None:
     assert values(prefix) == before
 
 
-def test_undone_job_says_so_until_its_undo_is_undone(as_editor, page) -> None:
-    url = apply(as_editor, page).request["PATH_INFO"]
-    undo = follow(as_editor, as_editor.get(url), "Undo")
-    apply(as_editor, undo, ticked=fields_of(undo)["ticked"][1:])
-    assert row_of(as_editor)[1] == "Partly undone"
-    last = apply(as_editor, follow(as_editor, as_editor.get(url), "Undo"))
-    assert [row_of(as_editor, n)[:2] for n in (0, 2)] == [("Restore", "Undone"), ("Undo", "Done")]
-    assert buttons(as_editor.get(url)) == ["Back to keys"]
-    assert "Undone" in text_of(as_editor.get(url), "[data-state=superseded]")
-    apply(as_editor, follow(as_editor, last, "Undo"))
-    assert [row_of(as_editor, n)[1] for n in (0, 2)] == ["Partly undone", "Undone"]
+def test_job_links_to_its_undos_and_previews_what_is_left(as_editor, store, put, prefix) -> None:
+    """Two undos write as many keys as the job has deleted, but both write the same key."""
+    put("a b")
+    job = apply(as_editor, ask(as_editor, "delete_keys", prefix=prefix))
+    undos = []
+    for _ in range(2):
+        store.delete(prefix + b"a")
+        preview = follow(as_editor, job, "Undo")
+        result = apply(as_editor, preview, ticked=fields_of(preview)["ticked"][:1])
+        undos.append(result.request["PATH_INFO"])
+    job = as_editor.get(job.request["PATH_INFO"])
+    assert [links(banner)[0] for banner in select(job, "[data-state=later-job]")] == undos
+    assert row_of(as_editor)[1] == "Done"
+    preview = follow(as_editor, job, "Undo")
+    assert listed(preview, prefix) == ["b"]
+    apply(as_editor, preview)
+    assert "identical" in states(follow(as_editor, job, "Undo"))
+
+
+def test_undo_after_a_redo_selects_every_key(as_editor, put, prefix) -> None:
+    revision = put("changed created", b"old")
+    apply(as_editor, ask(as_editor, "delete_keys", prefix=prefix + b"created"))
+    put("changed deleted", b"new")
+    before = values(prefix)
+    preview = ask(as_editor, "restore_keys", prefix=prefix, revision=revision, deletes="on")
+    job = apply(as_editor, preview)
+    undo = apply(as_editor, follow(as_editor, job, "Undo"))
+    apply(as_editor, follow(as_editor, undo, "Undo"))
+    kind, _, details = row_of(as_editor, 3)
+    assert kind == "Redo" and details.startswith("Redo: Restore")
+    apply(as_editor, follow(as_editor, job, "Undo"))
+    assert values(prefix) == before
+
+
+@pytest.mark.parametrize("is_leased", [False, True])
+@pytest.mark.parametrize("later", ["nothing", "value", "lease"])
+def test_undo_warns_only_of_another_value_or_lease(
+    as_editor, store, prefix, later: str, is_leased: bool
+) -> None:
+    lease = store.grant_lease(3600) if is_leased else 0
+    store.put(prefix, b"old", lease)
+    preview = upload(as_editor, json.dumps({"key": show(prefix), "value": "new"}).encode())
+    job = apply(as_editor, press(as_editor, preview, "Include") if is_leased else preview)
+    value = b"theirs" if later == "value" else b"new"
+    store.put(prefix, value, store.grant_lease(3600) if later == "lease" else lease)
+    assert ("changed" in states(follow(as_editor, job, "Undo"))) == (later != "nothing")
+
+
+def test_undo_skips_a_key_rewritten_after_its_preview(as_editor, put, prefix, page) -> None:
+    preview = follow(as_editor, apply(as_editor, page), "Undo")
+    put("a", b"old")
+    assert "has-conflicts" in states(apply(as_editor, preview))
+    assert values(prefix)[b"a"] == b"old"
+
+
+@pytest.mark.parametrize(
+    ("second", "text"),
+    [
+        (interrupt, "Changed at least 2 keys"),
+        (lose_response, "Changed at least 2 keys"),
+        (refuse, "Changed 2 keys"),
+    ],
+)
+def test_job_with_an_unconfirmed_write_says_at_least(
+    as_editor, page, monkeypatch, second, text: str
+) -> None:
+    apply_with(as_editor, page, monkeypatch, second)
+    assert row_of(as_editor)[2].endswith(text)
 
 
 def test_undo_that_wrote_nothing_leaves_the_job_done(as_editor, put, prefix) -> None:
@@ -299,20 +358,18 @@ def test_undo_that_wrote_nothing_leaves_the_job_done(as_editor, put, prefix) -> 
     assert [row_of(as_editor, n)[1] for n in (0, 1)] == ["Done", "Nothing changed"]
 
 
-@pytest.mark.parametrize(
-    ("button", "state", "left"), [("Resume", "Resumed", ["Undo…"]), ("Undo", "Undone", [])]
-)
+@pytest.mark.parametrize(("button", "state"), [("Resume", "Resumed"), ("Undo", "Stopped")])
 def test_stopped_job_is_not_offered_again_after_it_was_resumed_or_undone(
-    as_editor, page, monkeypatch, button: str, state: str, left: list[str]
+    as_editor, page, monkeypatch, button: str, state: str
 ) -> None:
     apply_with(as_editor, page, monkeypatch, refuse)
     url = reverse("key_job", args=["one", Job.objects.get().pk])
     assert row_of(as_editor)[1] == "Stopped"
     later = apply(as_editor, follow(as_editor, as_editor.get(url), button))
     result = as_editor.get(url)
-    assert (row_of(as_editor)[1], buttons(result)) == (state, ["Back to keys", *left])
+    assert (row_of(as_editor)[1], buttons(result)) == (state, ["Back to keys", "Undo…"])
     assert "not written" not in result.text
-    assert links(select(result, "[data-state=superseded]")[0]) == [later.request["PATH_INFO"]]
+    assert links(select(result, "[data-state=later-job]")[0]) == [later.request["PATH_INFO"]]
 
 
 def test_job_that_skipped_a_key_is_only_partly_done(as_editor, put, page) -> None:
@@ -350,6 +407,10 @@ def test_moved_keys_lead_to_their_job_instead_of_a_restore(
     deleted = as_editor.get(reverse("history", args=["one"]), query)
     assert states(deleted).count("moved") == 1 and "restorable" not in states(deleted)
     assert job_url in links(deleted)
+    changes = as_editor.get(reverse("history", args=["one"]), query | {"show": "changes"})
+    versions = as_editor.get(reverse("key_history", args=["one"]), {"key": show(prefix + b"old/a")})
+    for page, count in (deleted, 4), (changes, 2), (versions, 1):
+        assert [link["href"] for link in select(page, "[data-fact=move]")] == [job_url] * count
     last, theirs = (reverse("revision", args=["one", store.revision() - n]) for n in (0, 1))
     assert job_url in links(as_editor.get(last))
     assert "moved" not in states(as_editor.get(theirs))
