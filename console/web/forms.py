@@ -24,6 +24,7 @@ and one `Form`, which the view binds with `Form.previewed(request)` for both GET
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 from typing import Any, Self
 
@@ -35,7 +36,7 @@ from console.monitoring.time_lookup import NoRevisionAtTime
 from console.web.errors import sentence
 from console.web.key_urls import InvalidInput, bytes_of, lease_id, number_of
 from console.web.revision_field import look_up
-from kvserver.platform.times import parse_amount_of_time
+from kvserver.platform.times import AMBIGUOUS_UNIT, parse_amount_of_time
 
 TTL_SECONDS_MAX = 9_000_000_000  # the longest lease that etcd grants (spec/lease.md G3)
 OUTDATED = (
@@ -281,6 +282,8 @@ class DurationField(ParsedField):
     def parse(self, text: str) -> int:
         """Return the seconds. Raises `InvalidInput` if the text isn't a duration in the allowed
         range."""
+        if re.search(AMBIGUOUS_UNIT, text):
+            raise InvalidInput("M can mean minutes or months. Enter minutes as 3m, or days as 90d")
         text = text.strip().lower()
         if text.isdecimal():
             text += "s"

@@ -23,6 +23,7 @@ MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", 
 UTC_ZONE_NAMES = ("UTC", "GMT", "WET")
 """Valid values of TZ that `_check_machine_zone` would otherwise mistake for unknown zones, because
 their offset is zero and their abbreviation equals their name."""
+AMBIGUOUS_UNIT = r"\d\s*M(?![A-Za-z])"
 LENGTH_MAX = 60
 OUT_OF_RANGE = "it isn't between the years 1970 and 2999"
 TIME_LIMIT = datetime(3000, 1, 1, tzinfo=UTC)
@@ -61,7 +62,7 @@ def parse_time(
     Set `is_since` if the time is the start of a period. Then `yesterday` means 00:00 on that day,
     and `2h` means two hours ago."""
     try:
-        if re.search(r"\d\s*M(?![A-Za-z])", text):
+        if re.search(AMBIGUOUS_UNIT, text):
             raise ValueError("M can mean minutes or months")
         normalized = " ".join(text.lower().split())
         moment = _parse(normalized, now, zone, is_since).astimezone(UTC)

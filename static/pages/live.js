@@ -41,7 +41,7 @@
   function warnEditor(notice, revision) {
     const base = notice.closest("form").elements.base.value;
     const change = notice.querySelector("[data-fact]");
-    const word = revision === "0" ? "deleted" : "changed";
+    const word = revision === "0" ? "deleted" : "written";
     if (change.textContent !== word) change.textContent = word;
     notice.firstElementChild.hidden = revision === base;
   }

@@ -89,6 +89,9 @@ class Draft:
     def text(self) -> str:
         return self.value.decode()
 
+    def changes_lease(self, current: Key) -> bool:
+        return self.choice != "keep" and bool(self.lasts_seconds or self.lease != current.lease)
+
     def put(self, lease: int) -> Put:
         keeps_lease = bool(self.base) and self.choice == "keep"
         return Put(self.key, self.value, lease, keeps_lease)
@@ -114,10 +117,14 @@ class DraftForm(LeaseChoiceForm):
     It is "mixed" if the value has both kinds and the user hasn't chosen yet."""
     held_lease = LeaseField(required=False, widget=forms.HiddenInput)
     """The key's lease when the edit began."""
+    overwrites = NumberField(required=False, widget=forms.HiddenInput)
+    """The mod_revision of another client's change, or 0 for a deletion. The write compares it
+    instead of `base`, so only a form whose button says that it overwrites may have this field."""
     format = forms.CharField(required=False, widget=forms.HiddenInput)
     """The format in which the editor shows and checks the value."""
     step = forms.CharField(required=False)
-    """The next step of an edit: "edit" shows the editor, "put" writes, anything else reviews."""
+    """The next step of an edit: "edit" shows the editor, "put" writes, anything else reviews. For
+    a new key, "file" asks for a file instead of text."""
     anyway = forms.BooleanField(required=False)
     """Write without a review although the value has a problem, such as a syntax error."""
 
@@ -143,10 +150,14 @@ class DraftForm(LeaseChoiceForm):
     def is_file(self) -> bool:
         return bool(self["source"].value() == "file")
 
+    @property
+    def _compared_field(self) -> str:
+        return "overwrites" if self["overwrites"].value() else "base"
+
     def clean(self) -> None:
         super().clean()
         data = self.cleaned_data
-        changes_expiry = data.get("base") and data["choice"] != "keep"
+        changes_expiry = data.get(self._compared_field) and data["choice"] != "keep"
         if self.is_file and not data.get("file") and (data["anyway"] or not changes_expiry):
             self.add_error("file", "Choose a file.")
         if data.get("line_endings", "") not in ("", *LINE_ENDINGS):
@@ -160,8 +171,8 @@ class DraftForm(LeaseChoiceForm):
         self.add_error("file" if self.is_file else "value", message)
         return True
 
-    def rebased(self, theirs: Key | None) -> Draft:
-        """Return the draft after a conflict, and update the form's input to match.
+    def offer_overwriting(self, theirs: Key | None) -> Draft:
+        """Prepare the form's input for a button that overwrites `theirs`, and return the draft.
 
         `theirs` is the key as another client has written it, or None if it was deleted. "keep"
         means the key's present lease. A deleted key has none, so the choice then becomes the lease
@@ -171,10 +182,9 @@ class DraftForm(LeaseChoiceForm):
         if draft.choice == "keep" and held and theirs is None:
             draft = replace(draft, choice="attach", lease=held)
             self._change_input(choice=draft.choice, lease=self["held_lease"].value())
-        self._change_input(
-            base=theirs.mod_revision if theirs else 0,
-            held_lease=theirs.lease_hex if theirs and theirs.lease else "",
-        )
+        self._change_input(overwrites=str(theirs.mod_revision if theirs else 0))
+        if self.is_file:  # no review shows which lease is kept
+            self._change_input(held_lease=theirs.lease_hex if theirs and theirs.lease else "")
         return draft
 
     def _change_input(self, **values: object) -> None:
@@ -192,7 +202,8 @@ class DraftForm(LeaseChoiceForm):
         else:
             line_end = "\r\n" if data["line_endings"] == "crlf" else "\n"
             value = submitted_bytes(data["value"] or "", line_end)
-        return Draft(data["key"], value, data["base"], data["choice"], data["lease"], data["lasts"])
+        base = data[self._compared_field]
+        return Draft(data["key"], value, base, data["choice"], data["lease"], data["lasts"])
 
 
 class CheckForm(Form):

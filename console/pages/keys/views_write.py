@@ -2,7 +2,8 @@
 
 Each write is a transaction that checks whether the key still has the mod_revision that the user saw
 (`base`, or 0 for a new key). If another client has changed the key meanwhile, nothing is written.
-The review then also shows that client's change ("theirs").
+The review then also shows that client's change ("theirs"). An edit keeps its `base` until its text
+includes their change, so every later review shows the conflict again.
 
 With the URL parameter `source=file`, the form asks for a file instead of text. A browser can't
 carry a file from one page to the next. So a file is written without a review, and a conflict
@@ -55,6 +56,9 @@ def new_key(request: WriteRequest) -> HttpResponse:
     start = request.GET.get("key", "")
     form = DraftForm.posted(request, initial={"key": start, "source": request.GET.get("source")})
     page = page_context("keys", "New key") | {"form": form, "start": bytes_of(start)}
+    if form["step"].value() == "file":
+        page["form"] = DraftForm(request, initial=dict(form.data.items()) | {"source": "file"})
+        return render(request, FORM_TEMPLATE, page)
     is_valid = form.is_valid()
     name = form.cleaned_data.get("key", b"") if form.is_bound else bytes_of(start)
     page["folder"] = base_of(name, usual_options(request).separator)
@@ -82,14 +86,14 @@ def edit_key(request: WriteRequest) -> HttpResponse:
     form = page["form"] = DraftForm.posted(request, key=name)
     if not form.is_valid() or form.cleaned_data["step"] == "edit":
         return render(request, FORM_TEMPLATE, page, status=form.status)
-    if form.cleaned_data["step"] == "put" and not form.is_file:
-        return _put(request, form.draft(), page)
     try:
         current, _ = request.reader.key(name)
     except ClusterError as error:
         return form_again(request, FORM_TEMPLATE, error, page)
     if form.is_file:
         return _put_unreviewed(request, current, page)
+    if form.cleaned_data["step"] == "put":
+        return _put(request, form.draft(), current, page)
     return _review(request, current, page)
 
 
@@ -129,14 +133,34 @@ def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
             reveal(request, show(version.key), "open secret in editor")
 
 
+def _is_as_seen(request: ConsoleRequest, current: Key | None, base: int) -> bool:
+    """Whether the key is known to have the value and the lease of its version `base`."""
+    if current is None or base in (0, current.mod_revision):
+        return base == (current.mod_revision if current else 0)
+    try:
+        seen, _ = request.reader.version(current.key, base)
+    except ClusterError:
+        return False
+    # After a restore of the cluster, another version may have been current at that revision.
+    wanted = (base, current.value, current.lease)
+    return seen is not None and (seen.mod_revision, seen.value, seen.lease) == wanted
+
+
 def _review(request: ConsoleRequest, current: Key | None, page: dict[str, Any]) -> HttpResponse:
     """Show what saving the edit would change in the `current` key, without writing it."""
     form: DraftForm = page["form"]
     draft = form.draft()
-    is_conflict = draft.base != (current.mod_revision if current else 0)
-    if is_conflict:
-        draft = form.rebased(current)
-        page = page | _their_change(request, draft, current)
+    base = form.cleaned_data["base"]
+    is_conflict = not _is_as_seen(request, current, base)
+    is_unchanged = current is not None and current.value == draft.value
+    changes_lease = current is not None and draft.changes_lease(current)
+    has_other_lease = current is not None and current.lease != form.cleaned_data["held_lease"]
+    replaces_their_lease = has_other_lease and changes_lease
+    overwrites = is_conflict and (replaces_their_lease or not is_unchanged)
+    if overwrites:
+        draft = form.offer_overwriting(current)
+    if is_conflict and not is_unchanged:
+        page = page | _their_change(request, replace(draft, base=base), current)
     _reveal_for_editing(request, current)
     current_text = _text_of(current)
     context = {
@@ -144,8 +168,11 @@ def _review(request: ConsoleRequest, current: Key | None, page: dict[str, Any]) 
         "draft": draft,
         "found": current,
         "is_conflict": is_conflict,
-        "has_other_lease": current and current.lease != (form.cleaned_data["held_lease"] or 0),
-        "is_unchanged": current is not None and current.value == draft.value,
+        "overwrites": overwrites,
+        "has_other_lease": has_other_lease,
+        "changes_lease": changes_lease,
+        "is_unchanged": is_unchanged,
+        "merged": None if replaces_their_lease else page.get("merged"),
         "diff": None if current_text is None else _diff(current_text, draft),
         "problem": without_limit(value_problem, draft.key, current, draft.value),
         "size_limit": CLUSTER_LIMIT if _is_oversized(draft) else "",
@@ -200,11 +227,15 @@ def _put_unreviewed(
         page["problem"] = without_limit(value_problem, draft.key, current, draft.value)
         if page["problem"]:
             return render(request, FORM_TEMPLATE, page, status=422)
-    return _put(request, draft, page)
+    return _put(request, draft, current, page)
 
 
-def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
+def _put(
+    request: WriteRequest, draft: Draft, current: Key | None, page: dict[str, Any]
+) -> HttpResponse:
     form: DraftForm = page["form"]
+    if current and _is_as_seen(request, current, draft.base):
+        draft = replace(draft, base=current.mod_revision)
     action = "edit key" if draft.base else "put key"
     try:
         with new_lease(request, draft.lasts_seconds) as granted:
@@ -218,10 +249,9 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
         if not page.get("is_edit"):
             form.add_taken_name("key")
         elif form.is_file:
-            form.rebased(written.found)
-            form.add_error("file", _file_conflict(request, written.found))
+            return _file_conflict(request, draft, written.found, page)
         else:
-            return _review(request, written.found, page)
+            return _review(request, written.found, page | {"has_failed": True})
         return render(request, FORM_TEMPLATE, page, status=409)
     verb = "Saved" if draft.base else "Created"
     if form.keeps_value:
@@ -230,15 +260,23 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
     return redirect(key_url(request.cluster, draft.key))
 
 
-def _file_conflict(request: ConsoleRequest, theirs: Key | None) -> str:
+def _file_conflict(
+    request: ConsoleRequest, draft: Draft, theirs: Key | None, page: dict[str, Any]
+) -> HttpResponse:
+    form: DraftForm = page["form"]
+    url = key_url(request.cluster, draft.key)
     if theirs is None:
-        return "Nothing was written, because the key was deleted. Saving again creates it."
-    return format_html(
-        "Nothing was written, because the key has changed. Saving a file replaces"
-        ' <a href="{}">its value of revision {}</a>.',
-        key_url(request.cluster, theirs.key),
-        theirs.mod_revision,
-    )
+        text = "Nothing was written, because the key was deleted."
+    elif theirs.value != draft.value or form.keeps_value:
+        text = 'Nothing was written, because <a href="{}">the key</a> has changed.'
+    elif draft.changes_lease(theirs):
+        text = 'Nothing was written. <a href="{}">The key</a> has your value, but check its expiry.'
+    else:
+        messages.info(request, f"Your value is already saved, at revision {theirs.mod_revision}.")
+        return redirect(url)
+    form.offer_overwriting(theirs)
+    form.add_error("file", format_html(text, url))
+    return render(request, FORM_TEMPLATE, page, status=409)
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)

@@ -91,6 +91,22 @@ def test_restored_draft_keeps_the_revision_it_started_from(tab: Visit, served_st
     tab.ignore_errors("409 .Conflict")
 
 
+def test_back_from_the_editor_after_a_conflict_keeps_the_conflict(tab: Visit, served_store) -> None:
+    served_store.put(b"/draft/conflict", b"old")
+    tab.open("/c/local/key/edit?key=/draft/conflict")
+    tab.write_value("mine")
+    served_store.put(b"/draft/conflict", b"theirs")
+    for button in "Review change", "Back to editing":
+        click_and_load(tab, button)
+    tab.page.once("dialog", lambda dialog: dialog.accept())
+    tab.page.go_back()
+    expect(tab.page.locator("[data-restored]")).to_be_visible()
+    for button in "Review change", "Overwrite with yours":
+        click_and_load(tab, button)
+    assert served_store.get(b"/draft/conflict").value == b"mine"
+    tab.ignore_errors("409 .Conflict")
+
+
 def test_back_from_the_review_keeps_the_chosen_expiry(tab: Visit, served_store: Store) -> None:
     served_store.put(b"/draft/expiry", b"old")
     tab.open("/c/local/key/edit?key=/draft/expiry")
@@ -286,10 +302,8 @@ def test_file_is_stored_under_the_typed_name(tab: Visit, served_store: Store, tm
     file = tmp_path / "logo.png"
     file.write_bytes(bytes(17 * 2**20))
     tab.open("/c/local/keys/new?key=/app/")
-    page.get_by_role("link", name="Create from a file").click()
-    expect(page.locator("#file")).to_be_visible()
-    tab.settle()
     page.get_by_label("Key", exact=True).fill("/files/logo.png")
+    click_and_load(tab, "Create from a file…")
     expect(page.locator(".code")).to_be_hidden()
     page.locator("#file").set_input_files(file)
     assert "too large" in page.locator("#file").evaluate("input => input.validationMessage")

@@ -85,7 +85,7 @@ def test_merge_after_two_conflicts_keeps_their_lease(as_editor, store, prefix, i
     conflict = submit(as_editor, page, value="two")
     assert "other-lease" in states(conflict)
     store.put(prefix, b"one", their_lease)
-    merge, _ = forms_of(submit(as_editor, conflict, step="put"))[-2:]
+    merge, _ = forms_of(submit(as_editor, submit(as_editor, conflict)))[-2:]
     submit(as_editor, merge.submit(as_editor, {}))
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"two", their_lease)
 
@@ -117,7 +117,137 @@ def test_conflict_checks_the_value(as_editor, store, prefix, step: str, value: s
     store.put(prefix, b'{"a":2}')
     page = post_to(as_editor, prefix, "edit_key", {"base": base, "value": value, "step": step})
     assert {"changed", "syntax-error"} <= set(states(page))
-    assert texts(page, "button[value=put]") == ["Save anyway"]
+    assert texts(page, "button[value=put]") == ["Overwrite with yours anyway"]
+
+
+def press(browser, page, label: str, **entered):
+    for form in forms_of(page):
+        for button in select(form.element, "button"):
+            if button.get_text().strip() == label:
+                own = {button["name"]: button["value"]} if button.has_attr("name") else {}
+                return form.submit(browser, own | entered)
+    raise AssertionError(f"no button {label!r} among {texts(page, 'main button')}")
+
+
+@pytest.mark.parametrize("theirs", [b"a=1\n\nb=2\n", b"a=3\n\nb=1\n", None])
+def test_conflict_stays_after_back_to_editing(as_editor, store, prefix, theirs) -> None:
+    store.put(prefix, b"a=1\n\nb=1\n")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, theirs) if theirs else store.delete(prefix)
+    for _ in range(2):
+        review = press(as_editor, page, "Review change", value="a=2\n\nb=1\n")
+        label = "Overwrite with yours" if theirs else "Create it again"
+        assert texts(review, "button[value=put]") == [label]
+        page = press(as_editor, review, "Back to editing")
+    press(as_editor, review, label)
+    assert store.get(prefix).value == b"a=2\n\nb=1\n"
+
+
+def test_conflict_stays_after_overwriting_was_refused(as_editor, store, prefix) -> None:
+    store.put(prefix, b"old")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"theirs")
+    review = submit(as_editor, page, value="mine", choice="attach", lease="7f01")
+    page = press(as_editor, review, "Overwrite with yours")
+    assert errors(page) == {"lease"}
+    assert "changed" in states(submit(as_editor, page, choice="keep"))
+
+
+def test_merged_text_is_edited_and_saved_without_a_conflict(as_editor, store, prefix) -> None:
+    store.put(prefix, b"a=1\n\nb=1\n")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"a=1\n\nb=2\n")
+    page = submit(as_editor, page, value="a=2\n\nb=1\n")
+    for label in "Review merged version", "Back to editing", "Review change", "Save":
+        page = press(as_editor, page, label)
+    assert store.get(prefix).value == b"a=2\n\nb=2\n"
+
+
+@pytest.mark.parametrize("value", ["old", "mine"])
+def test_their_lease_is_replaced_only_by_overwriting(as_editor, store, prefix, value) -> None:
+    store.put(prefix, b"old")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"old", store.grant_lease(3600))
+    review = submit(as_editor, page, value=value, **NEW_LEASE)
+    assert texts(review, "main form button") == ["Back to editing", "Overwrite with yours"]
+
+
+@pytest.mark.also_on_etcd
+def test_rewrite_with_the_same_value_and_lease_is_no_conflict(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(3600)
+    store.put(prefix, b"old", lease)
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"old", lease)
+    review = submit(as_editor, page, value="mine")
+    assert review.status_code == 200
+    store.put(prefix, b"old", lease)
+    press(as_editor, review, "Save")
+    assert (store.get(prefix).value, store.get(prefix).lease) == (b"mine", lease)
+
+
+def test_rewrite_during_the_save_is_reported(as_editor, store, prefix, monkeypatch) -> None:
+    def put(self, *arguments, **options):
+        store.put(prefix, b"old")
+        return real(self, *arguments, **options)
+
+    real = Writer.put
+    monkeypatch.setattr(Writer, "put", put)
+    fields = {"base": store.put(prefix, b"old"), "value": "mine", "step": "put"}
+    assert "rewritten" in states(post_to(as_editor, prefix, "edit_key", fields))
+
+
+def test_expiry_is_still_saved_if_the_key_has_the_value(as_editor, store, prefix) -> None:
+    store.put(prefix, b"old")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"mine")
+    review = submit(as_editor, page, value="mine", choice="ttl", lasts="90m")
+    assert "expiry-unsaved" in states(review) and "already-saved" not in states(review)
+    assert text_of(review, "[data-state=expires]") == "Expires 1 hour 30 minutes after you save"
+    press(as_editor, review, "Save")
+    assert store.get(prefix).lease == granted_lease()
+
+
+@pytest.mark.parametrize(("lasts", "is_refused"), [("3M", True), ("3m", False), ("3 Min", False)])
+def test_capital_m_is_refused_as_a_unit(as_editor, prefix, lasts: str, is_refused: bool) -> None:
+    page = create(as_editor, prefix, choice="ttl", lasts=lasts)
+    assert page.status_code == (422 if is_refused else 302)
+
+
+def test_file_overwrites_only_with_a_button_that_says_so(as_editor, store, prefix) -> None:
+    store.put(prefix, b'{"a":1}')
+    page = page_of(as_editor, prefix, "edit_key", source="file")
+    store.put(prefix, b'{"a":2}')
+    page = press(as_editor, page, "Save", file=b'{"a":3}')
+    page = press(as_editor, page, "Overwrite with yours", file=b'{"a":3,}')
+    assert texts(page, ".buttons button") == ["Overwrite with yours anyway"]
+    press(as_editor, page, "Overwrite with yours anyway", file=b'{"a":3,}')
+    assert store.get(prefix).value == b'{"a":3,}'
+
+
+def test_repeated_save_of_a_file_says_that_it_is_saved(as_editor, store, prefix) -> None:
+    store.put(prefix, b"\xff")
+    page = page_of(as_editor, prefix, "edit_key")
+    store.put(prefix, b"\xfe")
+    assert submit(as_editor, page, file=b"\xfe", **NEW_LEASE).status_code == 409
+    repeated = submit(as_editor, page, file=b"\xfe")
+    assert "already saved" in toast(as_editor.get(repeated.url), "info")
+
+
+@pytest.mark.parametrize("name", ["/files/cert.pem", "unfinished\\"])
+def test_create_from_a_file_keeps_the_name_and_the_expiry(as_editor, name: str) -> None:
+    page = as_editor.get(reverse("new_key", args=["one"]))
+    page = press(as_editor, page, "Create from a file…", key=name, **NEW_LEASE)
+    assert select(page, "#file") and not errors(page)
+    assert (NEW_LEASE | {"key": name}).items() <= forms_of(page)[-1].values().items()
+
+
+@pytest.mark.parametrize("header", ["HX-Request", "X-Refresh"])
+def test_refresh_of_an_open_page_leaves_the_message_for_the_next_page(
+    as_editor, prefix, header: str
+) -> None:
+    url = create(as_editor, prefix).url
+    as_editor.get(url, headers={header: "true"})
+    assert "Created" in toast(as_editor.get(url))
 
 
 def test_repeated_save_says_that_the_value_is_saved(as_editor, store, prefix) -> None:

@@ -473,9 +473,9 @@ def test_overwriting_after_an_edit_conflict_fails_if_the_key_changed_again(
     base = store.put(prefix, b"base\n")
     store.put(prefix, b"theirs\n")
     text = edit(as_editor, prefix, "yours\n", base).text
-    their_revision = int(re.search(r'name="base" value="(\d+)"', text)[1])
     store.put(prefix, b"third\n")
-    assert edit(as_editor, prefix, "yours\n", their_revision).status_code == 409
+    fields = hidden(text) | {"value": "yours\n", "step": "put"}
+    assert post_to(as_editor, prefix, "edit_key", fields).status_code == 409
     assert store.get(prefix).value == b"third\n"
 
 
