@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Iterator
 from functools import partial
 
@@ -216,7 +215,8 @@ def restore(
         with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
             result = write(path, skip_hash_check=skip_hash_check, on_progress=update)
         if bump is SHARED_BUMP:
-            time.sleep(SHARED_BUMP.wait_seconds(result.raised_revision, SystemClock().wall()))
+            clock = SystemClock()
+            clock.sleep(SHARED_BUMP.wait_seconds(result.raised_revision, clock.wall()))
         print(
             f"restored {path} to {root}", *_describe(result, bump, path), sep="\n", file=sys.stderr
         )
