@@ -478,6 +478,21 @@ class ContinuousBackup(models.Model):
         return cls.objects.filter(cluster=cluster).first() or cls(cluster=cluster)
 
 
+class BackupCheck(models.Model):
+    """The result of the last check of a cluster's backups, for pages that must not wait for the
+    backups' storage."""
+
+    cluster = models.OneToOneField(
+        Cluster, on_delete=models.CASCADE, primary_key=True, related_name="+"
+    )
+    checked_at = models.DateTimeField(null=True)
+    restorable_at = models.DateTimeField(null=True)
+    """The newest time that a snapshot or the continuous backup could restore."""
+    continuous_status = models.CharField(max_length=10, default="")
+    losses = models.JSONField(default=list)
+    """The names of the losses that restores have met (backups/checks.py)."""
+
+
 class Snapshot(models.Model):
     """The database record of a saved snapshot file. The record remains after the file is
     deleted."""

@@ -14,25 +14,22 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
+from itertools import chain, islice
 from pathlib import Path
 
-from django.utils.timezone import get_current_timezone
+from django.utils.timezone import get_current_timezone, now
 
-from console.backups import saved_snapshots, snapshot_directory
+from console.backups import snapshot_directory
 from console.cluster_api import conversion
 from console.cluster_api.client_pool import CHECK_SECONDS, clients
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.disk_space import RESERVE_BYTES
 from console.domain.records import Key
-from console.models import Cluster
+from console.models import BackupCheck, Cluster
 from kvserver import backup
 from kvserver.client.key_ranges import prefix_range
-from kvserver.errors import BackupError
-
-VERIFY_SECONDS = 30.0
-DAMAGE_SEPARATOR = "\n\n"
-"""Precedes the description of a damaged file in a runner's `error`."""
 
 
 def directory_of(cluster: Cluster) -> Path:
@@ -63,19 +60,13 @@ class ConnectionRunner(backup.Runner):
 
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._cluster = cluster
-        self._damage = ""
         self._directory = directory_of(cluster)
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
         target = _target(self._directory, max(_target_numbers(self._directory), default=1))
         self._connection = clients.connect(with_stored_user(cluster))
         super().__init__(backup.Source(self._connection.client), target, policy)
 
-    @property
-    def error(self) -> str:
-        return self.progress.error + (DAMAGE_SEPARATOR + self._damage if self._damage else "")
-
     def start(self) -> None:
-        threading.Thread(target=self._verify, name="backup verification", daemon=True).start()
         threading.Thread(target=self._check_endpoints, name="backup guard", daemon=True).start()
         super().start()
 
@@ -88,17 +79,6 @@ class ConnectionRunner(backup.Runner):
         that are reachable again, and avoids addresses that now belong to another cluster."""
         while not self.stopping.wait(CHECK_SECONDS):
             self._connection.guard.check(CHECK_SECONDS)
-
-    def _verify(self) -> None:
-        """Verify the newest snapshot periodically. The runner itself only lists its files."""
-        while not self.stopping.is_set():
-            with suppress(BackupError):  # the runner reports it if the target is unreadable
-                stored = backup.read_catalog(self.target).snapshots
-                path = Path(self.target.url, stored[-1].name) if stored else None
-                damage = saved_snapshots.recent_damage_of(path) if path else ""
-                advice = "Delete that file, and the backup saves a new one"
-                self._damage = damage and f"{path} is damaged ({damage}). {advice}"
-            self.stopping.wait(VERIFY_SECONDS)
 
     def before_series(self) -> None:
         """Check the directory and the endpoints whenever the recording starts, or resumes after a
@@ -116,21 +96,25 @@ class ConnectionRunner(backup.Runner):
         return [target for target in _targets(self._directory) if target.url != self.target.url]
 
 
-def _targets_of(cluster: Cluster) -> list[backup.Target]:
+def targets_of(cluster: Cluster) -> list[backup.Target]:
+    """Return the connection's targets. Only the last one can be recorded."""
     return [_open(cluster.backup_url)] if cluster.backup_url else _targets(directory_of(cluster))
 
 
+def catalogs(cluster: Cluster) -> list[backup.Catalog]:
+    return [backup.read_catalog(target) for target in targets_of(cluster)]
+
+
 def periods(cluster: Cluster) -> list[backup.Period]:
-    """Return the restorable periods of all targets. The newest one is last."""
-    targets = _targets_of(cluster)
-    return [period for target in targets for period in backup.read_catalog(target).periods]
+    """Return the periods of all targets. The newest one is last."""
+    return [period for catalog in catalogs(cluster) for period in catalog.periods]
 
 
 def required_periods(cluster: Cluster) -> list[backup.Period]:
     """Like `periods`, but raises `NotRestorable` with the reason if there are none."""
     if found := periods(cluster):
         return found
-    if any(map(backup.is_initialized, _targets_of(cluster))):
+    if any(map(backup.is_initialized, targets_of(cluster))):
         raise backup.NotRestorable("the continuous backup has stored nothing yet")
     raise backup.NotRestorable(
         "no continuous backup was found. If one has been running, check whether its directory or "
@@ -156,15 +140,53 @@ def find(
     all_periods = required_periods(cluster)
     catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
     if time is None:
-        return catalog.find(revision=revision)
+        with _noting_damage(cluster):
+            return catalog.find(revision=revision)
     # Pages show the end of a recording as a whole second, of which the backup covers only a part.
     ends = [period.end for period in all_periods]
     ends += [since for period in all_periods for since, _ in period.gaps]
     seconds = time.timestamp()
     in_that_second = [end for end in ends if is_whole_second and int(seconds) <= end < seconds]
-    return catalog.find(time=max(in_that_second, default=seconds))
+    with _noting_damage(cluster):
+        return catalog.find(time=max(in_that_second, default=seconds))
 
 
-def keys_at(moment: backup.Moment, prefix: bytes) -> Iterator[Key]:
-    for kv in backup.iterate_keys(moment, prefix_range(prefix)):
-        yield conversion.key(kv, has_value=True)
+def keys_at(cluster: Cluster, moment: backup.Moment, prefix: bytes) -> Iterator[Key]:
+    """Yield the keys under `prefix`. A damaged snapshot is noted even if an older one replaces
+    it."""
+    with _noting_damage(cluster):
+        kvs = backup.iterate_keys(replace(moment, may_fall_back=False), prefix_range(prefix))
+        try:
+            kvs = chain(list(islice(kvs, 1)), kvs)  # the first key needs all objects
+        except backup.Damaged as damage:
+            note_damage(cluster, damage)
+            kvs = backup.iterate_keys(moment, prefix_range(prefix))
+        for kv in kvs:
+            yield conversion.key(kv, has_value=True)
+
+
+@contextmanager
+def _noting_damage(cluster: Cluster) -> Iterator[None]:
+    try:
+        yield
+    except backup.Damaged as damage:
+        note_damage(cluster, damage)
+        text = f"the backup is damaged: {damage}. Backups shows the times that can be restored"
+        raise backup.Damaged(text) from None
+
+
+def note_damage(cluster: Cluster, damage: backup.Damaged) -> None:
+    """Find out what a restore's `damage` affects, and store that in the console's database."""
+    met = {loss._replace(found_at=0): loss for loss in met_losses(cluster)}
+    with suppress(backup.TargetError):
+        for catalog in catalogs(cluster):
+            for loss in backup.losses_around(catalog, damage.revision):
+                met.setdefault(loss, loss._replace(found_at=int(now().timestamp())))
+    names = [loss.name for loss in met.values()]
+    BackupCheck.objects.update_or_create(cluster=cluster, defaults={"losses": names})
+
+
+def met_losses(cluster: Cluster) -> list[backup.Loss]:
+    checks = BackupCheck.objects.filter(cluster=cluster)
+    names = checks.values_list("losses", flat=True).first() or ()
+    return [loss for name in names if (loss := backup.Loss.from_name(name))]

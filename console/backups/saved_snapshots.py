@@ -4,8 +4,6 @@ those that were uploaded or copied into its folder."""
 from __future__ import annotations
 
 import os
-from datetime import date
-from functools import lru_cache
 from pathlib import Path
 
 from django.conf import settings
@@ -20,6 +18,9 @@ from kvserver.errors import BackupError
 KEPT = (Snapshot.State.VERIFIED, Snapshot.State.DAMAGED)
 """The states of the snapshots that should have a file."""
 MISSING = "missing"
+
+_last_reads: dict[Path, tuple[int, int]] = {}
+"""For each file that `verify_if_due` has read: the number of that day, and its time of change."""
 
 
 def archive() -> Archive:
@@ -72,20 +73,16 @@ def record_damage(row: Snapshot, damage: str) -> None:
     changed.update(state=row.state, detail=damage)
 
 
-def recent_damage_of(path: Path) -> str:
-    """Return why a snapshot file is unusable, or "" if it is intact or missing. Periodic checks can
-    call this, because it reads a file only once a day, unless the file changes."""
-    try:
-        return _damage_on(now().date(), path, path.stat().st_ctime_ns)
-    except FileNotFoundError:
-        return ""
-    except OSError as error:
-        return (error.strerror or str(error)).lower()
-
-
-@lru_cache(maxsize=1024)
-def _damage_on(_day: date, path: Path, _changed_ns: int) -> str:
-    return _damage_of(path)
+def verify_if_due(row: Snapshot, days: int) -> None:
+    """Verify a snapshot unless its file is unchanged and was read within `days`. Raises `OSError`
+    if the file can't be read."""
+    path = archive().path(row.file)
+    today = now().toordinal()
+    changed_ns = path.stat().st_ctime_ns
+    day, read_ns = _last_reads.get(path, (0, 0))
+    if read_ns != changed_ns or not 0 <= today - day < days:
+        record_damage(row, _damage_of(path))
+        _last_reads[path] = today, changed_ns
 
 
 def _damage_of(path: Path) -> str:

@@ -137,10 +137,15 @@ def one_problem_per_kind(problems: Sequence[Problem]) -> list[Problem]:
     for kind, heading in BACKUP_KINDS.items():
         if causes := [problem for problem in dict.fromkeys(problems) if problem.kind == kind]:
             title = f"{heading}: {', '.join(cause.title for cause in causes)}"
-            text = " ".join(cause.text for cause in causes)
+            text = " ".join(cause.text for cause in causes if cause.text)
             earliest = min(causes, key=lambda cause: cause.checks_min)
             combined.append(replace(earliest, title=title, text=text))
     return combined
+
+
+def first_cause(title: str) -> str:
+    """Return the first cause in a title of `one_problem_per_kind`."""
+    return title.partition(": ")[2].partition(", ")[0]
 
 
 def stall_problems(tasks: Sequence[str]) -> list[Problem]:

@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 
 from django.db.models import Q, QuerySet
 from django.urls import reverse
 from django.utils.timezone import now
 
+from console.backups.checks import check_files
 from console.cluster_api.personal_credentials import with_stored_user
 from console.database.encoding import storable
 from console.domain.alerts import (
@@ -28,18 +30,20 @@ from console.domain.alerts import (
     BACKUP_OVERDUE,
     CHECKS_MIN,
     LAG_MAX,
+    NEW_TIMELINE,
     NOT_MONITORED,
     STORED_USER_REJECTED,
     Problem,
     cluster_problems,
+    first_cause,
     one_problem_per_kind,
     stall_problems,
 )
 from console.domain.cluster.verdict import Verdict
 from console.models import (
     Alert,
+    BackupCheck,
     Cluster,
-    ContinuousBackup,
     Delivery,
     SnapshotSchedule,
 )
@@ -49,7 +53,7 @@ from console.monitoring.background import (
 )
 from console.monitoring.continuous_backup import LAGGING, backup_state
 from console.monitoring.sampler import sampler
-from console.monitoring.scheduled_snapshots import schedule_state, verify_newest
+from console.monitoring.scheduled_snapshots import schedule_state
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.model import Severity
 
@@ -80,6 +84,7 @@ def check_backups() -> None:
     """Update the alerts about the backups of all clusters."""
     # A snapshot is expected from the time of its schedule, which a wrong clock may date ahead.
     SnapshotSchedule.objects.filter(changed_at__gt=now()).update(changed_at=now())
+    check_files()
     _check_each_cluster(_check_backups)
 
 
@@ -143,15 +148,42 @@ def _check_health(cluster: Cluster) -> None:
 
 
 def _check_backups(cluster: Cluster) -> None:
+    checked_at = now()
+    scheduled = schedule_state(cluster)
+    continuous = backup_state(cluster)
+    times = [continuous.restorable_until, scheduled.last.taken_at if scheduled.last else None]
+    result = {
+        "checked_at": checked_at,
+        "restorable_at": max(filter(None, times), default=None),
+        "continuous_status": continuous.status,
+    }
+    BackupCheck.objects.update_or_create(cluster=cluster, defaults=result)
+    alerts = cluster.alerts.filter(kind__in=BACKUP_KINDS)
     problems = []
-    if ContinuousBackup.of(cluster).is_on:
-        state = backup_state(cluster)
-        problems += state.problems
-        if not state.is_readable and _is_presumed_lagging(cluster):
+    is_complete = continuous.is_readable or not continuous.setting.is_on
+    if continuous.setting.is_on:
+        problems += continuous.problems
+        if not continuous.is_readable and _is_presumed_lagging(cluster):
             problems.append(LAGGING)
-    verify_newest(cluster)
-    problems = one_problem_per_kind(problems + schedule_state(cluster).problems)
-    _update(cluster, cluster.alerts.filter(kind__in=BACKUP_KINDS), problems)
+        if not continuous.spans:  # there are no timelines to compare
+            alerts = alerts.exclude(kind=NEW_TIMELINE)
+    problems += scheduled.problems
+    for alert in alerts.filter(resolved_at=None):
+        _keep_first_cause(alert, problems, is_complete=is_complete)
+    _update(cluster, alerts, one_problem_per_kind(problems), is_complete=is_complete)
+
+
+def _keep_first_cause(alert: Alert, problems: list[Problem], *, is_complete: bool) -> None:
+    """Move the cause with which an alert began to the front of `problems`. If only other causes
+    are left, close the alert, so that they get an alert with their own start time."""
+    cause = first_cause(alert.title)
+    current = [problem for problem in problems if problem.kind == alert.kind]
+    if current and all(problem.title != cause for problem in current):
+        if is_complete or alert.fired_at is None:
+            _close(Alert.objects.filter(pk=alert.pk), f"The cause is now: {current[0].title}.")
+        else:
+            problems.append(replace(current[0], title=cause, text=""))
+    problems.sort(key=lambda problem: problem.title != cause)
 
 
 def _is_presumed_lagging(cluster: Cluster) -> bool:

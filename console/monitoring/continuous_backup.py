@@ -9,7 +9,6 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
 
 from django.utils.timezone import now
 
@@ -26,10 +25,13 @@ from console.domain.alerts import (
 )
 from console.models import Cluster, ContinuousBackup
 from kvserver.admin.health.model import Severity
-from kvserver.backup import Catalog, Loss, Period, list_losses
+from kvserver.backup import Catalog, Coverage, Extent, Period, coverage_of, is_initialized
 from kvserver.errors import BackupError
 
 SERVICE_STATE_AGE_MAX = timedelta(seconds=60)
+DAMAGE_REPORTED = timedelta(days=1)
+"""How long damage is a problem after it was found, if the newest state can be restored."""
+UNREADABLE = "continuous backup unreadable"
 LAGGING = backup_delay(
     "continuous backup",
     f"The continuous backup is more than {LAG_MAX.seconds // 60} minutes behind.",
@@ -41,13 +43,14 @@ _service_states: dict[int, BackupState] = {}
 
 @dataclass(frozen=True, slots=True)
 class TimeSpan:
-    """A recorded period, or a gap if `period` is None."""
+    """A restorable time. If `period` is None, it is a gap, or was lost through damage."""
 
     start: datetime
     end: datetime
     period: Period | None = None
     first_revision: int = 0
     last_revision: int = 0
+    is_lost: bool = False
 
 
 @dataclass(frozen=True)
@@ -58,13 +61,19 @@ class BackupState:
     found: list[Problem]
     """The problems that were found while reading the backup; `problems` has all."""
     is_readable: bool = True
+    damage: str = ""
+    """Why the newest state can't be restored, or "" if it can."""
+    damage_report: str = ""
+    """What is damaged and which time is lost, if that is current or was found recently."""
     read_at: datetime = field(default_factory=now)
 
     @property
     def status(self) -> str:
-        """One of "off", "damaged", "lagging", "failing", "starting" and "on"."""
+        """One of "off", "unknown", "damaged", "lagging", "failing", "starting" and "on"."""
         if not self.setting.is_on:
             return "off"
+        if any(problem.title == UNREADABLE for problem in self.found):
+            return "unknown"
         if self.damage:
             return "damaged"
         if self.is_lagging:
@@ -79,26 +88,17 @@ class BackupState:
     def problems(self) -> list[Problem]:
         """What the Backups page shows, and what raises alerts while the backup is on."""
         problems = list(self.found)
-        if self.damage:
-            problems.append(_failure("incomplete", self.damage))
+        if self.damage_report:
+            problems.append(backup_failure("continuous backup damaged", self.damage_report))
         return [*problems, LAGGING] if self.is_lagging else problems
 
     @property
-    def restorable_until(self) -> datetime | None:
-        return self.spans[0].end if self.spans else None
+    def restorable(self) -> list[TimeSpan]:
+        return [span for span in self.spans if span.period]
 
-    @cached_property
-    def damage(self) -> str:
-        """Why the newest state can't be restored, or "" if it can. This can be slow, because it
-        lists the stored changes of the last hours."""
-        newest = next((span.period for span in self.spans if span.period), None)
-        if newest is None:
-            return ""
-        try:
-            newest.at_revision(newest.last_revision)
-        except BackupError as error:
-            return str(error)
-        return ""
+    @property
+    def restorable_until(self) -> datetime | None:
+        return self.restorable[0].end if self.restorable else None
 
     @property
     def lag_seconds(self) -> float | None:
@@ -122,15 +122,40 @@ def backup_state(cluster: Cluster) -> BackupState:
     if setting.is_on and not cluster.backup_url and snapshot_directory.is_missing():
         return BackupState(setting, [], [DIRECTORY_MISSING], is_readable=False)
     try:
-        periods = continuous_backup.periods(cluster)
-        spans = _spans(periods)
+        catalogs = continuous_backup.catalogs(cluster)
+        if cluster.backup_url and not (catalogs[0].series or is_initialized(catalogs[0].target)):
+            raise BackupError(f"{catalogs[0].target.url} is empty; check that its disk is mounted")
+        met = continuous_backup.met_losses(cluster)
+        coverages = [coverage_of(catalog, met) for catalog in catalogs if catalog.series]
+        periods = [period for catalog in catalogs for period in catalog.periods]
         users = periods[-1].users_problem(now().timestamp()) if periods and setting.is_on else ""
     except (BackupError, OSError) as error:
-        return BackupState(setting, [], [_failure("unreadable", str(error))], is_readable=False)
-    runner_error, _, damage = setting.error.partition(continuous_backup.DAMAGE_SEPARATOR)
-    errors = {"failing": runner_error, "damaged": damage, "missing users": users}
+        text = f"The state of the continuous backup is unknown: {error}."
+        unreadable = backup_failure(UNREADABLE, text, CHECKS_MIN)
+        return BackupState(setting, [], [unreadable], is_readable=False)
+    errors = {"failing": setting.error, "missing users": users}
     failures = [_failure(cause, error) for cause, error in errors.items() if error]
-    return BackupState(setting, spans, [*failures, *_timeline_notice(periods)])
+    return BackupState(
+        setting,
+        _spans([extent for coverage in coverages for extent in coverage.extents]),
+        [*failures, *_timeline_notice(periods)],
+        damage=coverages[-1].damage if coverages else "",
+        damage_report=" ".join(filter(None, map(_damage_report, coverages))),
+    )
+
+
+def _damage_report(coverage: Coverage) -> str:
+    since = (now() - DAMAGE_REPORTED).timestamp()
+    recent = [str(loss) for loss in coverage.losses if loss.found_at > since]
+    if not (coverage.damage or recent):
+        return ""
+    with continuous_backup.local_times():
+        lost = coverage.lost_text or ("" if coverage.damage else "No keys are lost.")
+    present = "can't be fully" if coverage.damage else "can be"
+    return (
+        f"The continuous backup has damaged or missing files. {lost} Its newest state {present} "
+        f"restored. Check the backup's storage: {coverage.damage or recent[-1]}."
+    )
 
 
 def _failure(cause: str, error: str) -> Problem:
@@ -168,28 +193,29 @@ def _timeline_notice(periods: list[Period]) -> list[Problem]:
     return [Problem(NEW_TIMELINE, Severity.WARN, "data may be lost", text, "snapshots")]
 
 
-def _spans(periods: list[Period]) -> list[TimeSpan]:
-    targets = {period.target for period in periods}
-    losses = {target: list_losses(target) for target in targets}
+def _spans(extents: list[Extent]) -> list[TimeSpan]:
     spans: list[TimeSpan] = []
-    for period in periods:
-        for span in _recorded_spans(period, losses[period.target]):
+    for extent in extents:
+        for span in _between_gaps(extent):
             if spans and spans[-1].end < span.start:
                 spans.append(TimeSpan(spans[-1].end, span.start))
             spans.append(span)
     return spans[::-1]
 
 
-def _recorded_spans(period: Period, losses: list[Loss]) -> Iterator[TimeSpan]:
-    """Yield the parts of a period that remain without its losses and its gaps."""
-    for snapshot, end in period.split_at_losses(losses):
-        is_first = snapshot == period.snapshots[0]
-        start = period.start if is_first else snapshot.time
-        first_revision = period.first_revision if is_first else snapshot.revision
-        # For example, a part from 1 to 9 with a gap from 4 to 6 has the edges [1, 4, 6, 9], and the
-        # restorable spans (1, 4) and (6, 9).
-        gaps = [gap for gap in period.gaps if is_first or start <= gap[0]]
-        edges = [start, *(edge for gap in gaps if gap[0] < end.time for edge in gap), end.time]
-        times = [datetime.fromtimestamp(edge, UTC) for edge in edges]
-        for since, until in zip(times[::2], times[1::2], strict=True):
-            yield TimeSpan(since, until, period, first_revision, end.revision)
+def _between_gaps(extent: Extent) -> Iterator[TimeSpan]:
+    """Yield the parts of an extent that remain without its gaps. The changes that were made during
+    a gap count for the part after it."""
+    start = datetime.fromtimestamp(extent.start, UTC)
+    end = datetime.fromtimestamp(extent.end, UTC)
+    if extent.is_lost:
+        yield TimeSpan(start, end, is_lost=True)
+        return
+    first = extent.first_revision
+    revision_at = {series.end.time: series.end.revision for series in extent.period.series}
+    for since, until in extent.gaps:
+        last = revision_at[since]
+        yield TimeSpan(start, datetime.fromtimestamp(since, UTC), extent.period, first, last)
+        start = datetime.fromtimestamp(until, UTC)
+        first = min(last + 1, extent.last_revision)
+    yield TimeSpan(start, end, extent.period, first, extent.last_revision)

@@ -10,10 +10,11 @@ from django.db.models import Q
 from django.utils.timezone import localtime, now
 
 from console.backups import saved_snapshots, snapshot_directory
-from console.backups.saved_snapshots import KEPT, MISSING, archive
+from console.backups.saved_snapshots import KEPT
 from console.domain.alerts import (
     BACKUP_GRACE,
     BACKUP_OVERDUE,
+    CHECKS_MIN,
     DIRECTORY_MISSING,
     Problem,
     backup_delay,
@@ -61,17 +62,17 @@ def schedule_state(cluster: Cluster) -> ScheduleState:
         failures = [DIRECTORY_MISSING]
     else:
         failures = [*_failed_attempt(cluster), *map(_lost_file, lost, lost.values())]
+    if not (last or failures) and _were_all_removed(schedule):
+        text = "All snapshots have been removed. Save a new one, or wait for the next."
+        failures = [backup_failure("no snapshot", text, CHECKS_MIN)]
     return ScheduleState(schedule, last, [*failures, *_delay(schedule)])
 
 
-def verify_newest(cluster: Cluster) -> None:
-    """Verify the snapshots, newest first, until one is intact. This can take long."""
-    for row in cluster.snapshots.filter(state__in=KEPT):
-        if saved_snapshots.state_of(row) != MISSING:
-            damage = saved_snapshots.recent_damage_of(archive().path(row.file))
-            saved_snapshots.record_damage(row, damage)
-            if not damage:
-                return
+def _were_all_removed(schedule: SnapshotSchedule) -> bool:
+    """Whether the newest snapshot was removed, and the next one isn't due yet."""
+    newest = schedule.cluster.snapshots.exclude(state=Snapshot.State.FAILED).first()
+    is_waiting = schedule.next_at and schedule.next_at > now()
+    return bool(is_waiting and newest and newest.state == Snapshot.State.REMOVED)
 
 
 def _failed_attempt(cluster: Cluster) -> list[Problem]:

@@ -16,11 +16,13 @@ from django.db.models import F, Max
 from console.cluster_api import check_endpoint
 from console.cluster_api.certificates import Expiry, certificates
 from console.cluster_api.personal_credentials import with_stored_user
+from console.domain.alerts import LAG_MAX
 from console.domain.charts.series import write_rate
 from console.domain.cluster.endpoints import missing_endpoints
 from console.domain.cluster.verdict import Verdict, verdict_for
-from console.models import Cluster, ContinuousBackup, Sample, Snapshot
+from console.models import BackupCheck, Cluster, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
+from console.monitoring.background import CLOCK_SKEW_MAX
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_SECONDS
 from kvserver.admin.health.facts import MemberStatus
@@ -70,7 +72,8 @@ class Summary:
     health: Health | None
     certificate: Expiry | None
     backup_at: datetime | None
-    """The time of the newest verified backup."""
+    """The newest time that can be restored."""
+    continuous_status: str
     writes: Writes
 
     @property
@@ -97,7 +100,8 @@ class Summary:
 
     @property
     def has_continuous_backup(self) -> bool:
-        return ContinuousBackup.of(self.cluster).is_on
+        age = self.backup_seconds
+        return self.continuous_status == "on" and age is not None and age < LAG_MAX.total_seconds()
 
     @property
     def backup_seconds(self) -> float | None:
@@ -112,9 +116,7 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
         if _can_poll(cluster)
     ]
     polls = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
-    verified = Snapshot.objects.filter(state=Snapshot.State.VERIFIED, cluster__in=clusters)
-    taken = verified.filter(taken_at__lte=datetime.now(UTC))  # a wrong clock may date one ahead
-    backups = dict(taken.values_list("cluster").annotate(Max("taken_at")))
+    checks = {check.pk: check for check in BackupCheck.objects.filter(cluster__in=clusters)}
     writes = _write_rates(clusters)
     for cluster, poll in polls.items():
         if poll and not poll.health.has_quorum:
@@ -125,12 +127,24 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
             verdict_of(cluster, poll),
             poll.health if poll else None,
             certificates.first_to_expire(row.member for row in poll.health.rows) if poll else None,
-            backups.get(cluster.pk),
+            _backup_time(check := checks.get(cluster.pk) or BackupCheck(cluster=cluster)),
+            check.continuous_status,
             writes[cluster.pk],
         )
         for cluster, poll in zip(clusters, map(polls.get, clusters), strict=True)
     ]
     return sorted(found, key=lambda summary: (-summary.verdict.severity, summary.cluster.name))
+
+
+def _backup_time(check: BackupCheck) -> datetime | None:
+    """Return the check's result, or the time of a snapshot that was verified after it. This doesn't
+    read the backups' storage, which can hang."""
+    verified = Snapshot.objects.filter(cluster=check.pk, state=Snapshot.State.VERIFIED)
+    if check.checked_at:
+        verified = verified.filter(taken_at__gt=check.checked_at)
+    latest = datetime.now(UTC) + CLOCK_SKEW_MAX  # a wrong clock may date a backup ahead
+    times = [check.restorable_at, *verified.values_list("taken_at", flat=True)]
+    return max((time for time in times if time and time <= latest), default=None)
 
 
 def last_poll(cluster: Cluster) -> Poll | None:

@@ -7,6 +7,7 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     Runner(Source(client), target).start()         # and run it until `stop`
 
     catalog = read_catalog(target)                 # periods, snapshots, lag_seconds(now)
+    coverage_of(catalog)                           # what can be restored, and what is lost
     moment = catalog.find(time=unix_time)          # or revision=…, or the newest; see `of_timeline`
     read_keys(moment, prefix_range(b"app/"))
     write_snapshot(moment, file)                   # for kvutl or etcdutl
@@ -23,7 +24,8 @@ terms describe what a target holds:
 - The *head* of a series is a small object that says how far the series is complete.
 - A *period* is a snapshot and the series that continue it without a missing revision.
 - A *gap* is a time that can't be restored, because the cluster changed while no series recorded it.
-- A *loss* is a runner's note that it has found stored changes of a period missing.
+- A *loss* is a note that a check (`checks.py`) has found an object damaged or missing.
+- An *extent* is a part of a period that is either restorable or lost.
 - The *index* lists the keys, times and authors of a series' changes. A restore doesn't need it.
 - A *timeline* is all periods of one history of the data. Another one begins if the cluster may have
   lost data; `lineage.py` decides that. Two timelines can have the same revision numbers, so a
@@ -44,6 +46,8 @@ changes, retention keeps the whole timeline.
 
 from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, read_catalog
 from kvserver.backup.change_log import FIRST_WRITE_REVISION, ChangeLog, Position, Times
+from kvserver.backup.checks import Checker, losses_around, note_losses
+from kvserver.backup.coverage import Coverage, Extent, coverage_of
 from kvserver.backup.errors import (
     Damaged,
     ForeignBackup,
@@ -54,7 +58,6 @@ from kvserver.backup.errors import (
 from kvserver.backup.format import (
     Loss,
     StoredSnapshot,
-    list_losses,
     time_text,
     timeline_of_file,
     times_in,
@@ -82,8 +85,11 @@ __all__ = [
     "FIRST_WRITE_REVISION",
     "Catalog",
     "ChangeLog",
+    "Checker",
+    "Coverage",
     "Damaged",
     "Entry",
+    "Extent",
     "ForeignBackup",
     "Loss",
     "Moment",
@@ -105,14 +111,16 @@ __all__ = [
     "apply_retention",
     "check_deletable",
     "check_newest_snapshots",
+    "coverage_of",
     "delete_timeline",
     "describe_timeline",
     "find_problems",
     "init_backup",
     "is_initialized",
     "iterate_keys",
-    "list_losses",
     "listed_problems",
+    "losses_around",
+    "note_losses",
     "open_target",
     "read_catalog",
     "read_keys",

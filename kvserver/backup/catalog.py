@@ -102,7 +102,7 @@ class Moment:
         try:
             changes = self.period.changes_between(older[-1], self.revision)
         except Damaged as error:
-            raise Damaged(f"{damage}, and {error}") from None
+            raise Damaged(f"{damage}, and {error}", error.revision) from None
         note = f"An older snapshot and its changes were used instead, because {damage}."
         return replace(self, snapshot=older[-1], changes=changes, notes=(*self.notes, note))
 
@@ -251,47 +251,41 @@ class Period:
                     yield file
                     revision = max(revision, file.last)
 
-    def split_at_missing_changes(self) -> Iterator[tuple[StoredSnapshot, Point]]:
-        """Split the period into ranges of revisions in which no change is missing. Yield the first
-        snapshot and the end of each range.
+    @property
+    def stretches(self) -> list[tuple[StoredSnapshot, int]]:
+        """Each snapshot, with the revision of the next one, or else the period's last revision."""
+        ends = [*(snapshot.revision for snapshot in self.snapshots[1:]), self.last_revision]
+        return list(zip(self.snapshots, ends, strict=True))
 
-        This lists every file of changes. Raises `TargetError` if the listing fails."""
-        reached = 0
-        for snapshot in self.snapshots:
-            if snapshot.revision > reached:
-                end = self._end_of_changes(snapshot)
-                reached = end.revision
-                if reached >= self.last_revision:
-                    end = self.series[-1].end
-                yield snapshot, end
+    def loss_between(
+        self, snapshot: StoredSnapshot, until: int, *, reads: bool = False
+    ) -> list[Loss]:
+        """Return the first loss of changes between a snapshot and the revision `until`, if there is
+        one. With `reads`, the files are read, and not only listed. Raises `TargetError`."""
+        ends = [Point.at(snapshot.revision, snapshot.time)]
+        damaged = ""
+        files = self.changes_after(snapshot.revision) if until > snapshot.revision else ()
+        for file in takewhile(lambda file: file.first <= until, files):
+            try:
+                if reads:
+                    format.download_changes(self.target, file)
+            except Damaged:
+                damaged = file.name
+                # A file that was stored again has two objects, and a restore reads both.
+                ends[1:] = [end for end in ends[1:] if end.revision < file.first]
+                break
+            ends.append(Point(file.last, max(ends[-1].time_ms, file.first_time_ms - 1)))
+        end = ends[-1]
+        if end.revision >= until:
+            return []
+        series = next(series for series in self.series if series.end.revision > end.revision)
+        return [Loss(series.name, end, damaged)]
 
-    def split_at_losses(self, losses: Sequence[Loss]) -> Iterator[tuple[StoredSnapshot, Point]]:
-        """Like `split_at_missing_changes`, but only where a runner has noted one of the target's
-        `losses`. This lists nothing."""
-        names = {series.name for series in self.series}
-        ends = sorted(loss.end for loss in losses if loss.series in names)
-        ends = [end for end in ends if end.revision < self.last_revision]
-        reached = -1
-        for snapshot in self.snapshots:
-            if snapshot.revision > reached:
-                later = (end for end in ends if end.revision >= snapshot.revision)
-                end = next(later, self.series[-1].end)
-                reached = end.revision
-                yield snapshot, end
-
-    def note_loss(self) -> None:
-        """Store a `Loss` if changes after the last snapshot are missing. Raises `TargetError`."""
-        snapshot = self.snapshots[-1]
-        end = self._end_of_changes(snapshot)
-        if end.revision < self.last_revision:
-            format.write_loss(self.target, Loss(snapshot.series, end))
-
-    def _end_of_changes(self, snapshot: StoredSnapshot) -> Point:
-        """Return the last point that a snapshot and the stored changes lead to."""
-        end = Point.at(snapshot.revision, snapshot.time)
-        for file in self.changes_after(snapshot.revision):
-            end = Point(file.last, max(end.time_ms, file.first_time_ms - 1))
-        return end
+    def newest_users_files(self) -> tuple[list[UsersFile], list[UsersFile]]:
+        """Like `Moment.users_files` for the end of the period, but without listing its changes."""
+        last = self.series[-1]
+        end = last.end
+        return Moment(self, self.snapshots[-1], end.revision, end.time, (), last, end).users_files()
 
     def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
         """Return the moment at which a revision was recorded. For the last revision, return the end
@@ -326,25 +320,22 @@ class Period:
         candidates += [stored for stored in series.snapshots if stored.time <= time]
         snapshot = candidates[-1]
 
-        def is_earlier(file: ChangesFile) -> bool:
-            is_in_time = file.series == series.name and file.first_time_ms <= time * 1000
-            return file.series < series.name or is_in_time
-
-        revision = max(snapshot.revision, _parent_end_revision(series))
-        if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
-            times_ms = format.read_changes(self.target, earlier[-1]).times_ms
-            revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
-        # A missing file could contain more changes from before `time`. So `revision` must be the
-        # series' last revision, or the file with the next revision must exist.
-        last = series.head.revision if time <= series.head.time else series.end.revision
-        if revision < last and not any(self.changes_after(revision)):
-            raise self._missing(revision + 1)
+        notes: tuple[str, ...] = ()
+        try:
+            revision = self._revision_at(time, series, snapshot)
+        except Damaged as damage:
+            # A snapshot's time is rounded up, so changes that follow it can have an earlier time.
+            later = [one for one in self.snapshots if one >= snapshot and one.time >= time]
+            if not later:
+                raise
+            revision = self._revision_at(time, series, snapshot, later[0].revision)
+            notes = (f"The changes of the last second may be missing, because {damage}.",)
         known_until = series.end.time
         if time > known_until:
             series = self.series[position + 1]
         files = self.changes_between(snapshot, revision)
         point = Point(revision, math.floor(time * 1000))
-        moment = Moment(self, snapshot, revision, time, files, series, point)
+        moment = Moment(self, snapshot, revision, time, files, series, point, notes)
         if time <= known_until or not _has_unseen_changes(series):
             return moment
         note = (
@@ -352,7 +343,29 @@ class Period:
             f"{time_text(series.start)}, which includes {time_text(time)}. This is the state "
             "before that pause; choose a revision for the changes in between."
         )
-        return replace(moment, time=known_until, notes=(note,))
+        return replace(moment, time=known_until, notes=(*notes, note))
+
+    def _revision_at(
+        self, time: float, series: Series, snapshot: StoredSnapshot, limit: int = 2**63
+    ) -> int:
+        """Return the revision at a Unix time, but at most `limit`. Raises `Damaged`."""
+
+        def is_earlier(file: ChangesFile) -> bool:
+            is_in_time = file.series == series.name and file.first_time_ms <= time * 1000
+            return file.first <= limit and (file.series < series.name or is_in_time)
+
+        revision = max(snapshot.revision, _parent_end_revision(series))
+        if revision >= limit:
+            return limit
+        if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
+            times_ms = format.read_changes(self.target, earlier[-1]).times_ms
+            revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
+        # A missing file could contain more changes from before `time`. So `revision` must be the
+        # series' last revision, or the file with the next revision must exist.
+        last = series.head.revision if time <= series.head.time else series.end.revision
+        if revision < min(last, limit) and not any(self.changes_after(revision)):
+            raise self._missing(revision + 1)
+        return min(revision, limit)
 
     def changes_between(self, snapshot: StoredSnapshot, revision: int) -> tuple[ChangesFile, ...]:
         """Return the files that lead from a snapshot to a revision. Raises `Damaged` if a file is
@@ -369,7 +382,8 @@ class Period:
     def _missing(self, revision: int) -> Damaged:
         return Damaged(
             f"the changes of revision {revision} are missing in {self.target.url}; revision "
-            f"{revision - 1} is the last before the missing changes"
+            f"{revision - 1} is the last before the missing changes",
+            revision,
         )
 
 
@@ -420,9 +434,14 @@ class Catalog:
         return max(map(format.number_of, self.series), default=0) + 1
 
     @property
+    def usable(self) -> set[str]:
+        """The names of the series that belong to a period."""
+        return {series.name for period in self.periods for series in period.series}
+
+    @property
     def problems(self) -> list[str]:
         """A sentence for each missing or damaged object that the listings show."""
-        usable = {series.name for period in self.periods for series in period.series}
+        usable = self.usable
         problems = [problem for series in self.series.values() for problem in series.problems]
         for name, series in self.series.items():
             if name not in usable and (series.head.has_snapshot or name > max(usable, default="")):
@@ -432,7 +451,7 @@ class Catalog:
     @property
     def cut_off(self) -> list[Series]:
         """The series that can't be restored because an object that they need is missing."""
-        usable = {series.name for period in self.periods for series in period.series}
+        usable = self.usable
         return [
             series
             for series in self.series.values()
@@ -524,7 +543,7 @@ class Catalog:
 
     def _notes_on_unusable_series(self, period: Period) -> list[str]:
         """Return a note on the last series after `period` that can't be restored, if any."""
-        usable = {series.name for other in self.periods for series in other.series}
+        usable = self.usable
         unusable = [
             series
             for name, series in self.series.items()

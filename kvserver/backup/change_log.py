@@ -24,6 +24,9 @@ from kvserver.client.key_ranges import KeyRange, after
 from kvserver.proto import kv_pb2
 
 FIRST_WRITE_REVISION = 2
+FIRST_LISTED_REVISIONS = 1000
+"""How far before the wanted revision the first listing begins. A target lists oldest first, so each
+further listing begins eight times as far back."""
 
 Position = tuple[bytes, int]
 """A key, and a revision that changed it."""
@@ -60,12 +63,12 @@ class ChangeLog:
     """The changes of one timeline, given as its periods in the catalog's order. One thread may use
     it, and its methods raise `TargetError`.
 
-    `problems` collects a sentence for each damaged or missing object that held a wanted value."""
+    `problems` collects an error for each damaged or missing object that held a wanted value."""
 
     def __init__(self, periods: Sequence[Period]) -> None:
         self._periods = periods
         self._target = periods[-1].target
-        self._listed: dict[Series, list[Part]] = {}
+        self._listed: dict[Series, list[tuple[range, list[Part]]]] = defaultdict(list)
         self._floors: dict[str, int] = {}
         """For each series, the revision up to which retention may have deleted its changes."""
         for period in periods:
@@ -74,7 +77,7 @@ class ChangeLog:
                 self._floors[series.name] = min(floor, self._floors.get(series.name, floor))
         self.first_revision = min(self._floors.values()) + 1
         self.last_revision = periods[-1].last_revision
-        self.problems: list[str] = []
+        self.problems: list[Damaged] = []
 
     def spans(
         self,
@@ -134,16 +137,26 @@ class ChangeLog:
                 origin = series.origin
                 if series.head.revision < first or (origin and origin.parent_end.revision >= last):
                     continue
-                parts = self._parts_of(series)[::-1]
-                parts = [part for part in parts if part.first <= last and part.last >= first]
-                for part, compressed in zip(parts, read_ahead(download, parts), strict=True):
-                    yield series, part, compressed
+                for parts in self._parts_between(series, first, last):
+                    for part, compressed in zip(parts, read_ahead(download, parts), strict=True):
+                        yield series, part, compressed
 
-    def _parts_of(self, series: Series) -> list[Part]:
-        if series not in self._listed:
-            parts = index.parts_of(self._target, series, self._floors[series.name])
-            self._listed[series] = list(parts)
-        return self._listed[series]
+    def _parts_between(self, series: Series, first: int, last: int) -> Iterator[list[Part]]:
+        """Yield the parts that overlap the revisions, newest first, one listing at a time."""
+        floor = max(self._floors[series.name], first - 1)
+        last = min(last, series.head.revision)
+        count = FIRST_LISTED_REVISIONS
+        while last > floor:
+            listing = next((one for one in self._listed[series] if last in one[0]), None)
+            if listing is None:
+                after = max(floor, last - count)
+                parts = list(index.parts_of(self._target, series, after, last))
+                listing = range(after + 1, last + 1), parts
+                self._listed[series].append(listing)
+            revisions, parts = listing
+            yield [part for part in parts[::-1] if part.first <= last and part.last >= first]
+            last = min([revisions.start, *(part.first for part in parts)]) - 1
+            count *= 8
 
     def _build(self, series: Series, part: Part) -> list[Index]:
         groups: Iterable[Unindexed]
@@ -165,7 +178,8 @@ class ChangeLog:
         downloads = read_ahead(download, files, lambda file: file.size_bytes)
         for file, compressed in zip(files, downloads, strict=True):
             if not compressed:
-                self.problems.append(f"{file.name} in {self._target.url} is missing or damaged")
+                text = f"{file.name} in {self._target.url} is missing or damaged"
+                self.problems.append(Damaged(text, file.last))
                 continue
             kvs = (event.kv for event in format.unpack_changes(compressed).events)
             # Copy each version, because it would keep its whole file in memory.
@@ -250,7 +264,7 @@ class ChangeLog:
             try:
                 versions = read_versions(moment, keys)
             except Damaged as error:
-                self.problems.append(str(error))
+                self.problems.append(error)
             else:
                 return {one: versions[one[0]] for one in positions if one[0] in versions}
         return {}

@@ -14,7 +14,12 @@ class NotInitialized(TargetError):
 
 
 class Damaged(BackupError):
-    """An object is missing, has a wrong checksum, or has an unknown format."""
+    """An object is missing, has a wrong checksum, or has an unknown format. `revision` is a
+    revision that the object holds, or 0."""
+
+    def __init__(self, message: str, revision: int = 0) -> None:
+        super().__init__(message)
+        self.revision = revision
 
 
 class ForeignBackup(BackupError):

@@ -10,7 +10,7 @@ The objects have these names:
     index/<series>/<last revision>-<first revision>-<earliest second>-<latest second>
     users/<series>/<index>-<generation>-<auth revision>-<enabled>[-<since>-<until>]
     compactions/<series>/<since>-<compact revision>
-    losses/<series>-<end>
+    losses/<series>-<end>[-<second when found>-[<object, with + for />]]
     heads/<series>-<start>[-<parent series>-<parent end>]
     timelines/<timeline>
     init/keydeck-backup
@@ -87,7 +87,7 @@ _USERS = re.compile(
     rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO_NUMBERS}-([01])(?:-{_TWO_NUMBERS}-{_TWO_NUMBERS})?"
 )
 _COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO_NUMBERS}-(\d+)")
-_LOSS = re.compile(rf"{LOSSES}/{_SERIES}-{_TWO_NUMBERS}")
+_LOSS = re.compile(rf"{LOSSES}/{_SERIES}-{_TWO_NUMBERS}(?:-(\d{{1,11}})-([\w+.-]*))?")
 _HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO_NUMBERS}(?:-{_SERIES}-{_TWO_NUMBERS})?")
 
 _message_zone: ContextVar[tzinfo] = ContextVar("message_zone", default=UTC)
@@ -366,7 +366,7 @@ def read_changes(target: Target, file: ChangesFile) -> Changes:
 
 def download_changes(target: Target, file: ChangesFile) -> bytes:
     """Like `read_changes`, but return the compressed data for `unpack_changes`."""
-    return _download(target, file.name)
+    return download(target, file.name, file.last)
 
 
 def unpack_changes(compressed: bytes) -> Changes:
@@ -408,7 +408,7 @@ def write_index(target: Target, file: IndexFile, header: Mapping[str, Any], body
 def download_index(target: Target, file: IndexFile) -> bytes:
     """Return the compressed part of an object. Raises `Damaged` if the object is missing or
     damaged, or `TargetError` if the target is unavailable."""
-    return _download(target, file.name)
+    return download(target, file.name)
 
 
 # Compactions
@@ -441,21 +441,51 @@ def write_compaction(target: Target, compaction: Compaction) -> None:
 
 
 class Loss(NamedTuple):
-    """A runner's note that the changes after `end` are missing, so a snapshot of `series` leads
-    only that far. Restores don't use such notes. They let a page show the loss without listing all
-    files of changes."""
+    """A check's note that an object of `series` is damaged or missing. Restores don't use such
+    notes. They let a page show the loss without reading all objects."""
 
     series: str
     end: Point
+    """For changes, the last point before the loss. If it has the revision 0, the first snapshot
+    that was stored is missing, and had this time."""
+    object_name: str = ""
+    """The damaged object; empty if one is missing."""
+    found_at: int = 0
+    """A Unix time; 0 if the loss isn't noted, or was noted by 0.3.0 or earlier."""
 
     @property
     def name(self) -> str:
-        return f"{LOSSES}/{self.series}-{self.end}"
+        details = f"-{self.found_at}-{self.object_name.replace('/', '+')}" if self.found_at else ""
+        return f"{LOSSES}/{self.series}-{self.end}{details}"
+
+    @property
+    def ends_changes(self) -> bool:
+        """Whether a snapshot from before `end` leads only that far."""
+        return not self.object_name or self.object_name.startswith(CHANGES)
+
+    @property
+    def is_of_users(self) -> bool:
+        return self.object_name.startswith(USERS)
+
+    def __str__(self) -> str:
+        if self.object_name:
+            return f"{self.object_name} is damaged"
+        if not self.end.revision:
+            since = time_text(self.end.time)
+            return f"a snapshot is gone, so the time from {since} to the next can't be restored"
+        return f"the changes of revision {self.end.revision + 1} are missing"
+
+    @classmethod
+    def from_name(cls, name: str) -> Loss | None:
+        if not (parts := _LOSS.fullmatch(name)):
+            return None
+        series, revision, time_ms, found_at, object_name = parts.groups("")
+        end = Point(int(revision), int(time_ms))
+        return cls(series, end, object_name.replace("+", "/"), int(found_at or 0))
 
 
 def list_losses(target: Target) -> list[Loss]:
-    matches = (_LOSS.fullmatch(name) for name, _ in target.list(LOSSES))
-    return [Loss(parts[1], Point(int(parts[2]), int(parts[3]))) for parts in matches if parts]
+    return [loss for name, _ in target.list(LOSSES) if (loss := Loss.from_name(name))]
 
 
 def write_loss(target: Target, loss: Loss) -> None:
@@ -553,10 +583,12 @@ def _write(target: Target, name: str, compressed: bytes) -> None:
 
 
 def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
-    return _unpack(_download(target, name))
+    return _unpack(download(target, name))
 
 
-def _download(target: Target, name: str) -> bytes:
+def download(target: Target, name: str, revision: int = 0) -> bytes:
+    """Return the compressed part of an object, which holds `revision`. Raises `Damaged` if the
+    object is missing or damaged, or `TargetError` if the target is unavailable."""
     file = io.BytesIO()
     target.read(name, file)
     first_line, _, data = file.getvalue().partition(b"\n")
@@ -566,7 +598,7 @@ def _download(target: Target, name: str) -> bytes:
     digest = data[:DIGEST_BYTES]
     compressed = data[DIGEST_BYTES:]
     if first_line != MAGIC + FORMAT or digest != _digest(name, compressed):
-        raise Damaged(f"{name} in {target.url} is damaged: its checksum is wrong")
+        raise Damaged(f"{name} in {target.url} is damaged: its checksum is wrong", revision)
     return compressed
 
 

@@ -255,18 +255,22 @@ class Unindexed:
         return self.files[-1].last
 
 
-def parts_of(target: Target, series: Series, after: int) -> Iterator[IndexFile | Unindexed]:
-    """Yield what covers the revisions of a series above `after`, oldest first: the objects of the
-    index, and the files of changes that it lacks. Raises `TargetError`."""
+def parts_of(
+    target: Target, series: Series, after: int, until: int
+) -> Iterator[IndexFile | Unindexed]:
+    """Yield what covers the revisions of a series above `after` and up to `until`, oldest first:
+    the objects of the index, and the files of changes that it lacks. Raises `TargetError`."""
     if series.origin:
         after = max(after, series.origin.parent_end.revision)
     if after >= series.head.revision:
         return
     for file in format.list_index(target, series.name, after):
+        if file.first > until:
+            break
         yield from unindexed(target, series, after, file.first - 1)
         yield file
         after = file.last
-    yield from unindexed(target, series, after, series.head.revision)
+    yield from unindexed(target, series, after, until)
 
 
 def unindexed(target: Target, series: Series, after: int, until: int) -> Iterator[Unindexed]:

@@ -144,7 +144,8 @@ class Indexer:
 
 def _unindexed_parts(period: Period) -> Iterator[tuple[Series, Unindexed]]:
     for series in reversed(period.series):
-        for part in index.parts_of(period.target, series, period.snapshots[0].revision):
+        floor = period.snapshots[0].revision
+        for part in index.parts_of(period.target, series, floor, series.head.revision):
             if isinstance(part, Unindexed):
                 yield series, part
 

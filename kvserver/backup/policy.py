@@ -25,7 +25,7 @@ class Policy:
     unobserved_seconds_max: float = 10.0
     """If the cluster doesn't answer for longer than this, the current series ends."""
     check_seconds: float = 60.0
-    """How often the target is checked and retention is applied; also the longest retry delay."""
+    """How often the target is listed and retention is applied; also the longest retry delay."""
     stop_seconds: float = 5.0
     """The timeout of each step of a shutdown: copying the users, receiving the next change, and
     finishing the upload of a snapshot."""

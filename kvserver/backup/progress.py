@@ -41,6 +41,10 @@ class Progress:
         self.timelines = 0
         """The number of different histories of the data (`Catalog.candidates`). If there are
         several, a person must choose which one to restore."""
+        self.is_damage_new = False
+        """Whether a check has noted a loss that the series' writer hasn't seen yet."""
+        self.healings: list[float] = []
+        """When damage has caused snapshots since the last regular one, as monotonic times."""
         self._errors: dict[str, Exception] = {}
         self._created = self._clock.wall()
 

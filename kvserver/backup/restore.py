@@ -250,7 +250,8 @@ def _download(moment: Moment, file: BinaryIO) -> Image:
 
 
 def _damaged(moment: Moment, reason: str) -> Damaged:
-    return Damaged(f"{moment.snapshot.name} in {moment.target.url} is damaged: {reason}")
+    text = f"{moment.snapshot.name} in {moment.target.url} is damaged: {reason}"
+    return Damaged(text, moment.snapshot.revision)
 
 
 class State:

@@ -7,7 +7,6 @@ The terms are defined in `__init__.py`."""
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import math
 from collections.abc import Callable, Collection
@@ -17,6 +16,7 @@ from itertools import pairwise
 
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
+from kvserver.backup.checks import is_intact
 from kvserver.backup.errors import Damaged, NotRestorable
 from kvserver.backup.format import StoredSnapshot, UsersFile, time_text
 from kvserver.backup.target import PARTIAL, Target
@@ -87,15 +87,9 @@ def _protected_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> 
 
 @lru_cache
 def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
-    """Check a snapshot's digest without a temporary file, because the disk may be full. `_hour` is
-    part of the cache key: retention may run every minute, but the check runs once an hour."""
-    digest = hashlib.sha256()
-    stored = b""  # the last bytes read; a snapshot ends with the digest of its other bytes
-    for chunk in target.chunks(snapshot.name):
-        data = stored + chunk
-        digest.update(data[: -format.DIGEST_BYTES])
-        stored = data[-format.DIGEST_BYTES :]
-    return digest.digest() == stored and stored.hex().startswith(snapshot.digest)
+    """`_hour` is part of the cache key: retention may run every minute, but the check runs once an
+    hour."""
+    return is_intact(target, snapshot)
 
 
 def apply_retention(
@@ -150,6 +144,11 @@ def apply_retention(
         snapshot for snapshot in old if format.timeline_of(snapshot.series) not in protected
     ]
     old = deletable[:count_max]
+    # A truncated snapshot is in no period. It expires with the snapshots that follow it.
+    last_deleted = {format.timeline_of(snapshot.series): snapshot for snapshot in old}
+    for name, series in catalog.series.items():
+        if later := last_deleted.get(format.timeline_of(name)):
+            old += [snapshot for snapshot in series.truncated if snapshot < later]
     for snapshot in old:
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
@@ -201,7 +200,7 @@ def _delete_unneeded_objects(
         for series in period.series:
             first = period.snapshots[0].revision, period.snapshots[0].compact_revision
             needed_after[series.name] = min(first, needed_after.get(series.name, first))
-    was_restorable = {series.name for period in catalog.periods for series in period.series}
+    was_restorable = catalog.usable
     for name, series in remaining.items():
         is_abandoned = series.head.time < now - ABANDONED_SECONDS and not series.problems
         if name in needed_after:
@@ -304,7 +303,8 @@ def _delete_index(target: Target, series: str, revision: float) -> None:
 
 def _delete_losses(target: Target, series: str, before: float) -> None:
     for loss in format.list_losses(target):
-        if loss.series == series and loss.end.revision < before:
+        is_needed = loss.is_of_users and before < math.inf
+        if loss.series == series and loss.end.revision < before and not is_needed:
             target.delete(loss.name)
 
 

@@ -1,4 +1,4 @@
-"""Runs a continuous backup: records the cluster, retries after failures, and deletes old data.
+"""Runs a continuous backup: records the cluster, checks what is stored, and deletes old data.
 
 The runner records one series after another (`__init__.py` defines the terms). For each series:
 
@@ -21,6 +21,8 @@ from itertools import pairwise
 
 from kvserver.backup import format, lineage
 from kvserver.backup.catalog import Catalog, read_catalog
+from kvserver.backup.checks import Checker, note_losses
+from kvserver.backup.coverage import coverage_of
 from kvserver.backup.errors import Damaged, ForeignBackup, NotInitialized, TargetError
 from kvserver.backup.initialization import is_initialized
 from kvserver.backup.leases import LeaseReader
@@ -86,6 +88,7 @@ class Runner:
         tasks = [
             asyncio.create_task(self._read_leases()),
             asyncio.create_task(self._expire_regularly()),
+            asyncio.create_task(self._check_regularly()),
         ]
         try:
             pauses = backoff(10 * RETRY_SECONDS)
@@ -128,7 +131,7 @@ class Runner:
 
     def earlier_targets(self) -> list[Target]:
         """A hook that returns the targets that `next_target` has replaced. The retention applies to
-        them too, and their losses are noted. It is called in a thread, and may block."""
+        them too. It is called in a thread, and may block."""
         return []
 
     def _run_in_thread(self) -> None:
@@ -187,7 +190,7 @@ class Runner:
                 )
         self.progress.timelines = len(catalog.candidates)
         if catalog.periods and not self.progress.restorable_until:
-            self.progress.restorable_until = catalog.newest().end
+            self.progress.restorable_until = (await in_thread(coverage_of, catalog)).until
             self._note_earlier_leaps(catalog)
         await self._refuse_second_writer(catalog)
         sample = await in_thread(self.source.sample)
@@ -220,7 +223,8 @@ class Runner:
             raise
 
     async def _note_gap(self, catalog: Catalog, place: lineage.Place) -> None:
-        await in_thread(catalog.newest().note_loss)
+        losses = (await in_thread(coverage_of, catalog)).losses
+        await in_thread(note_losses, self.target, losses, self.source.clock.wall())
         if place.timeline == catalog.newest().timeline:
             log.warning("continuing with a new snapshot, because %s", place.reason)
         else:
@@ -296,8 +300,19 @@ class Runner:
                     await self._make_room(self.progress.errors)
                     for target in await in_thread(self.earlier_targets):
                         await in_thread(apply_retention, target, self.policy.retention, now)
-                        await in_thread(_note_losses, target)
                 self._is_expiring = False
+
+    async def _check_regularly(self) -> None:
+        """Read the stored objects back. The writer takes a new snapshot if a loss requires one."""
+        checker = Checker(self.target, self.source.clock)
+        while True:
+            await asyncio.sleep(self.policy.check_seconds)
+            if checker.target is not self.target:
+                checker = Checker(self.target, self.source.clock)
+            if self._writer and not self.stopping.is_set():
+                with self.progress.retried("check"):
+                    while await in_thread(checker.check):
+                        self.progress.is_damage_new = True
 
     def _trusted_time(self) -> float:
         """Return the Unix time as if the recent leaps of the clock hadn't happened."""
@@ -324,8 +339,3 @@ class Runner:
         remaining = min(seconds, LEAP_IGNORED_SECONDS_MAX) - abs(ago_seconds)
         if remaining > 1:
             self._leaps.append((seconds, self.source.clock.monotonic() + remaining))
-
-
-def _note_losses(target: Target) -> None:
-    for period in read_catalog(target).periods:
-        period.note_loss()

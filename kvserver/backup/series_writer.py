@@ -18,6 +18,8 @@ from typing import BinaryIO
 
 from kvserver.backup import format, leases, lineage
 from kvserver.backup.catalog import Catalog, Period, Series, period_up_to, read_catalog
+from kvserver.backup.checks import note_losses
+from kvserver.backup.coverage import Coverage, coverage_of, intact_snapshots
 from kvserver.backup.errors import Damaged, TargetError
 from kvserver.backup.format import (
     BEGINNING,
@@ -25,6 +27,7 @@ from kvserver.backup.format import (
     ChangesFile,
     Compaction,
     Head,
+    Loss,
     Origin,
     Point,
     StoredSnapshot,
@@ -45,6 +48,9 @@ from kvserver.storage.bbolt.digest import SnapshotFile
 
 SNAPSHOT_AGE_SECONDS_MIN = -2
 """A snapshot's age can be slightly negative, because its time is rounded up."""
+HEALINGS_MAX = 3
+"""How many snapshots in a row damage may cause at once. After that, snapshots follow at the regular
+interval, so that storage which keeps damaging files isn't filled with them."""
 
 UnreadLeases = list[tuple[ChangesFile, list[leases.Ttls]]]
 """The files of changes that were uploaded before the TTLs of their leases had been read. Each file
@@ -295,7 +301,8 @@ class SeriesWriter:
         while not self._has_ended:
             started = self._clock.monotonic()
             pause = self._policy.poll_seconds
-            if started >= due:
+            if started >= due or self._progress.is_damage_new:
+                self._progress.is_damage_new = False
                 seconds = next(pauses)
                 with self._progress.retried("snapshot", self._recording.ended):
                     seconds = min(await self._snapshot_if_due(), seconds_max)
@@ -327,15 +334,20 @@ class SeriesWriter:
             if self._member_ids - member_ids:
                 self._spawn(partial(self._compare_after_removal, period))
             self._member_ids = member_ids
-        is_restorable = period is not None and await in_thread(_is_restorable, period)
-        if period and not is_restorable:
-            await in_thread(period.note_loss)
-        if not is_restorable and (period or self._has_snapshot):
+        coverage = await self._read_coverage(catalog, period)
+        intact = intact_snapshots(period, coverage.losses) if period else []
+        is_healing = bool(coverage.damage or (period and period.snapshots[-1] not in intact))
+        self._has_snapshot = bool(period and not coverage.extents[-1].is_lost)
+        if is_healing:
+            self._progress.restorable_until = coverage.until
+            if not self._may_heal():
+                return self._policy.check_seconds
+            log.warning("taking a snapshot, because %s", coverage.damage or "the last is damaged")
             self._users.generation += 1  # objects are lost, so the users are recorded again
-        self._has_snapshot = is_restorable
-        if period and is_restorable:
-            self._progress.snapshot_time = period.snapshots[-1].time
-            age_seconds = self._clock.wall() - period.snapshots[-1].time
+        elif intact:
+            self._progress.note_success("damage")
+            self._progress.snapshot_time = intact[-1].time
+            age_seconds = self._clock.wall() - intact[-1].time
             if SNAPSHOT_AGE_SECONDS_MIN < age_seconds < self._policy.snapshot_seconds:
                 return self._policy.snapshot_seconds - age_seconds
         own_series = series.get(self._origin.series)
@@ -343,7 +355,38 @@ class SeriesWriter:
         if own_series and own_series.snapshots:
             index = own_series.snapshots[-1].index + 1
         await self._snapshot(index=index)
+        if is_healing:
+            self._progress.healings.append(self._clock.monotonic())
+            self._progress.gaps += bool(coverage.damage)
+        else:
+            self._progress.healings.clear()
         return self._policy.snapshot_seconds
+
+    async def _read_coverage(self, catalog: Catalog, period: Period | None) -> Coverage:
+        """Return what this series' `period` can restore, and note the objects that are missing."""
+        missing = []
+        if self._has_snapshot and not period:
+            missing.append(Loss(self._origin.series, Point.at(0, self._progress.snapshot_time)))
+        names = [series.name for series in period.series] if period else [self._origin.series]
+        own = {name: catalog.series[name] for name in names if name in catalog.series}
+        own_catalog = Catalog(self._target, (period,) if period else (), own)
+        coverage = await in_thread(coverage_of, own_catalog, missing)
+        unnoted = [loss for loss in coverage.losses if not loss.found_at]
+        await in_thread(note_losses, self._target, unnoted, self._clock.wall())
+        return coverage
+
+    def _may_heal(self) -> bool:
+        healings = self._progress.healings
+        if len(healings) < HEALINGS_MAX:
+            return True
+        if self._clock.monotonic() - healings[-1] >= self._policy.snapshot_seconds:
+            return True
+        text = (
+            f"{self._target.url} keeps losing or damaging files, so the next snapshot waits for "
+            "its regular time. Check the storage, and then restart the backup"
+        )
+        self._progress.note_failure("damage", Damaged(text))
+        return False
 
     async def _compare_after_removal(self, period: Period | None) -> None:
         """After a member was removed, end the series unless the backup has the cluster's hash.
@@ -557,15 +600,6 @@ def _is_replaced(target: Target, series: str) -> bool:
     """Whether another runner has begun a series."""
     origins = format.list_origins(target, format.number_of(series))
     return any(origin.series != series for origin in origins)
-
-
-def _is_restorable(period: Period) -> bool:
-    try:
-        period.at_revision(period.last_revision).users_files()
-    except Damaged as error:
-        log.warning("taking a snapshot, because %s", error)
-        return False
-    return True
 
 
 def _download(

@@ -6,7 +6,8 @@ from dataclasses import replace
 from typing import BinaryIO
 
 from kvserver.backup import format, lineage
-from kvserver.backup.catalog import read_catalog
+from kvserver.backup.catalog import Catalog, Period, read_catalog
+from kvserver.backup.checks import is_intact
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.source import Source, describe
 from kvserver.backup.target import Target, temporary_file
@@ -41,13 +42,22 @@ def _store(
     catalog = read_catalog(target)
     lineage.check_cluster_id(catalog, cluster_id)
     number = timeline = catalog.next_number
-    if catalog.periods:
-        comparison = lineage.compare(snapshot, file, catalog.newest())
+    if period := _newest_intact(catalog):
+        comparison = lineage.compare(snapshot, file, period)
         if comparison.why_timeline_ends:
             lineage.begin_timeline(catalog, comparison.why_timeline_ends)
         else:
-            timeline = catalog.newest().timeline
+            timeline = period.timeline
     file.seek(0)
     snapshot = replace(snapshot, series=format.new_series(number, timeline, cluster_id))
     target.write(snapshot.name, file)
     return snapshot
+
+
+def _newest_intact(catalog: Catalog) -> Period | None:
+    """Return the period with which to compare a new snapshot. Damaged single snapshots are skipped,
+    because a comparison with them proves nothing, and would begin a timeline."""
+    for period in reversed(catalog.periods):
+        if period.series[-1].origin or is_intact(catalog.target, period.snapshots[-1]):
+            return period
+    return catalog.periods[-1] if catalog.periods else None

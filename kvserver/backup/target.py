@@ -122,6 +122,12 @@ class Directory:
                     self._known = self._known or (root, self._root / name)
                     yield name, size
 
+    def changed_at(self, name: str) -> int:
+        """Return a number that changes whenever the file is written; 0 if it is missing."""
+        with self._converting_errors("read"), suppress(FileNotFoundError):
+            return (self._root / name).stat().st_ctime_ns
+        return 0
+
     def read(self, name: str, file: BinaryIO) -> None:
         file.writelines(self.chunks(name))
 

@@ -20,6 +20,7 @@ from kvserver.backup import (
     Target,
     TargetError,
     apply_retention,
+    coverage_of,
     delete_timeline,
     find_problems,
     format,
@@ -177,8 +178,8 @@ def test_noted_loss_splits_its_period_and_expires_with_its_snapshot(tmp_path: Pa
     series = write_series(target, T, range(2, 11), snapshots=[2, 8])
     changes_file(tmp_path, 5).unlink()
     format.write_loss(target, format.Loss(series, format.Point.at(4, T + 20)))
-    parts = read_catalog(target).newest().split_at_losses(format.list_losses(target))
-    assert [(first.revision, end.revision) for first, end in parts] == [(2, 4), (8, 10)]
+    parts = coverage_of(read_catalog(target)).restorable
+    assert [(part.first_revision, part.last_revision) for part in parts] == [(2, 4), (8, 10)]
     apply_retention(target, Retention(seconds=60), T + 86400)
     assert not format.list_losses(target)
 

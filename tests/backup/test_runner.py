@@ -678,15 +678,15 @@ def test_last_snapshot_of_an_emptied_and_compacted_cluster_is_kept(target, tmp_p
     assert last in read_catalog(target).snapshots
 
 
-def test_snapshots_before_a_damaged_one_are_kept(client: Client, target) -> None:
-    first, intact, damaged = (save_snapshot(client, target) for _ in range(3))
-    Path(target.url, damaged.name).write_bytes(bytes(damaged.size_bytes))
-    expired, _ = (save_snapshot(client, target) for _ in range(2))
-    for deleted in [expired], []:
-        assert apply_retention(target, Retention(snapshots=1), time.time()) == deleted
-    target.delete(damaged.name)
-    assert apply_retention(target, Retention(snapshots=1), time.time()) == [first]
+@pytest.mark.parametrize("is_truncated", [False, True])
+def test_damaged_single_snapshot_begins_no_timeline_and_expires(client, target, is_truncated):
+    _, intact, damaged = (save_snapshot(client, target) for _ in range(3))
+    Path(target.url, damaged.name).write_bytes(bytes(100 if is_truncated else damaged.size_bytes))
+    apply_retention(target, Retention(snapshots=1), time.time())
     assert intact in read_catalog(target).snapshots
+    *_, last = (save_snapshot(client, target) for _ in range(2))
+    apply_retention(target, Retention(snapshots=1), time.time())
+    assert list(format.list_snapshots(target)) == [last]
 
 
 def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:

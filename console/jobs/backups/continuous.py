@@ -66,7 +66,7 @@ class ContinuousBackups(Ticker):
             except (SecretLost, ValueError) as error:
                 return f"the connection's settings can't be used: {error}"
             self._runners[version].start()
-        return self._runners[version].error
+        return self._runners[version].progress.error
 
     def _stop_runners(self, versions: Collection[SettingsVersion]) -> None:
         runners = [self._runners.pop(version) for version in versions]

@@ -273,9 +273,11 @@ def backup_restore(request: ConsoleRequest) -> HttpResponse:
         timeline, revision = _requested_revision(request)
         entries = [entry for entry in revision.entries if entry.kind != CREATE]
         keys = backup_changes.replaced_keys(timeline.log, entries)
+        for damage in timeline.log.problems[:1]:
+            continuous_backup.note_damage(request.cluster, damage)
         if not keys:
             text = f"the backup has no values of these keys from before revision {revision.number}"
-            raise NotRestorable("; ".join([text, *timeline.log.problems]))
+            raise NotRestorable("; ".join([text, *map(str, timeline.log.problems)]))
         folder = show(common_folder(keys[0].key, keys[-1].key))
         title = f"Restore keys from the backup to before revision {revision.number}"
         arguments = {"kind": "ndjson", "prefix": folder, "deletes": False}

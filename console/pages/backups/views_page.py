@@ -40,6 +40,7 @@ PAGE_SNAPSHOTS = 50
 LEVELS = {
     **dict.fromkeys(("on", "verified"), "ok"),
     **dict.fromkeys(("starting", "writing"), "info"),
+    "unknown": "warn",
     **dict.fromkeys(("failing", "failed", "lagging", "overdue", "damaged", "missing"), "danger"),
 }
 """The style in which the state of a backup or of a snapshot is shown."""

@@ -80,11 +80,17 @@ def save_settings(request: ConsoleRequest) -> HttpResponse:
 def _save_continuous(request: ConsoleRequest, fields: dict[str, Any], changes: str) -> None:
     """Save the settings of the continuous backup; jobs/backups/continuous.py applies them."""
     is_on = fields["is_continuous"]
+    was_on = ContinuousBackup.of(request.cluster).is_on
     values = {"is_on": is_on, "keep_days": fields["days"], "error": ""}
     ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
-    action = "start continuous backup" if is_on else "stop continuous backup"
+    if is_on == was_on:
+        action = "change backup retention"
+        text = f"Days to keep is now {fields['days']}."
+    else:
+        action = "start continuous backup" if is_on else "stop continuous backup"
+        text = f"Continuous backup is {'on' if is_on else 'off'}."
     note(request, action, request.cluster.name, detail=changes, cluster=request.cluster)
-    messages.success(request, f"Continuous backup is {'on' if is_on else 'off'}.")
+    messages.success(request, text)
 
 
 def _save_schedule(
@@ -92,6 +98,7 @@ def _save_schedule(
 ) -> None:
     """Save the schedule. The next snapshot is due one interval after the last usable one."""
     schedule = state.schedule
+    was_on = schedule.is_on
     for name in ("is_on", "every_minutes", "keep_count", "keep_days"):
         setattr(schedule, name, fields[name])
     due = state.last.taken_at + timedelta(minutes=schedule.every_minutes) if state.last else now()
@@ -102,12 +109,13 @@ def _save_schedule(
     detail = f"every {interval_text(schedule.every_minutes)}, keep {schedule.keep_count}"
     if schedule.keep_days:
         detail += f", {schedule.keep_days} days"
-    action = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
+    action = "schedule snapshots"
+    text = f"Snapshots scheduled: {detail}."
+    if not schedule.is_on:
+        action = "stop scheduled snapshots" if was_on else "change snapshot schedule"
+        text = "Scheduled snapshots are off." if was_on else "The schedule is saved, and stays off."
     note(request, action, request.cluster.name, detail=changes, cluster=request.cluster)
-    messages.success(
-        request,
-        f"Snapshots scheduled: {detail}." if schedule.is_on else "Scheduled snapshots are off.",
-    )
+    messages.success(request, text)
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)

@@ -17,6 +17,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 from django.utils.timezone import now
 
+from console.backups.saved_snapshots import state_of
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
@@ -30,7 +31,7 @@ from console.web.visibility import may_open, sees_all_results
 from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.model import MemberHealth
-from kvserver.backup import Period, time_text
+from kvserver.backup import time_text
 from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 
 TOOLS = {Server.KEYDECK: "kvutl", Server.ETCD: "etcdutl"}
@@ -52,25 +53,23 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     survivors = running if health.is_quorum_lost else []
     survivor = _most_up_to_date(survivors) if health.has_member_list else None
 
-    verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
-    snapshots = list(verified.order_by("-pk"))  # not by time: the clock may have been wrong
+    # The newest is first by its ID, and not by its time, because the clock may have been wrong.
+    verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
+    snapshots = [row for row in verified if state_of(row) == Snapshot.State.VERIFIED]
     snapshot = snapshots[0] if snapshots else None
-    spans = backup_state(cluster).spans
-    periods = _newest_period_per_timeline(spans)
-    earlier_periods = periods[1:]
-    is_continuous_newer = bool(periods) and (snapshot is None or spans[0].end >= snapshot.taken_at)
-    # Choose the backup to offer. `continuous` is the chosen period of the continuous backup, or
+    state = backup_state(cluster)
+    spans = state.restorable
+    earlier_spans = _newest_span_per_timeline(spans)[1:]
+    is_continuous_newer = bool(spans) and (snapshot is None or spans[0].end >= snapshot.taken_at)
+    # Choose the backup to offer. `continuous` is the chosen span of the continuous backup, or
     # None to offer the newest snapshot. `revision` is the last revision in the chosen backup.
     continuous = None
     revision = snapshot.revision if snapshot else None
-    if periods:
-        has_higher_revision = periods[0].last_revision > (revision or 0)
-        if is_continuous_newer or has_higher_revision or earlier_periods:
-            continuous = periods[0]
+    if spans:
+        has_higher_revision = spans[0].last_revision > (revision or 0)
+        if is_continuous_newer or has_higher_revision or earlier_spans:
+            continuous = spans[0]
             revision = continuous.last_revision
-    earlier_spans = [
-        next(span for span in spans if span.period is period) for period in earlier_periods
-    ]
     download_commands = []
     if continuous and may_see_backup_url:
         download_commands = _download_commands(cluster, continuous, earlier_spans)
@@ -99,9 +98,11 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
             survivor, poll.servers(survivor.member if survivor else None)
         ),
         "backup": snapshot,
-        "continuous": spans[0] if continuous else None,
+        "continuous": continuous,
+        "is_continuous_unknown": not state.is_readable,
+        "is_continuous_damaged": bool(state.damage),
         "has_newer_backup": snapshot and not is_continuous_newer,
-        "earlier": next((span for span in spans if span.period in earlier_periods), None),
+        "earlier": earlier_spans[0] if earlier_spans else None,
         "download_commands": download_commands,
         "restored": first_member,
         "backup_commands": _restore_commands(
@@ -123,27 +124,27 @@ def _poll(cluster: Cluster) -> Poll:
     return poll
 
 
-def _newest_period_per_timeline(spans: list[TimeSpan]) -> list[Period]:
-    """Return the newest period of each timeline of the continuous backup, newest first.
+def _newest_span_per_timeline(spans: list[TimeSpan]) -> list[TimeSpan]:
+    """Return the newest span of each timeline of the continuous backup, newest first.
 
     Earlier timelines are included, because they may have the only copy of the keys after a member
     was restarted without its data."""
-    timelines: dict[tuple[str, int], Period] = {}
+    timelines: dict[tuple[str, int], TimeSpan] = {}
     for span in spans:
         if period := span.period:
-            timelines.setdefault((period.target.url, period.timeline), period)
+            timelines.setdefault((period.target.url, period.timeline), span)
     return list(timelines.values())
 
 
-def _keydeck_restore(cluster: Cluster, continuous: Period | None) -> dict[str, object]:
+def _keydeck_restore(cluster: Cluster, continuous: TimeSpan | None) -> dict[str, object]:
     """Return the simpler commands for a cluster that was created by `keydeck init`."""
     context: dict[str, object] = {"survivor_commands": [("Keydeck", "keydeck restore --local")]}
     if continuous and cluster.backup_url:
         context["uses_backup_service"] = True
         context["download_commands"] = []
         context["backup_commands"] = [
-            ("Newest state", "keydeck restore"),
-            ("A time", f"keydeck restore --at '{time_text(continuous.end)}'"),
+            ("Newest state", f"keydeck restore{_revision_flag(continuous)}"),
+            ("A time", f"keydeck restore --at '{time_text(continuous.end.timestamp())}'"),
         ]
     else:
         file = "moment.db" if continuous else "BACKUP-FILE"
@@ -190,28 +191,33 @@ def _force_new_cluster_commands(
 
 
 def _download_commands(
-    cluster: Cluster, newest: Period, earlier: list[TimeSpan]
+    cluster: Cluster, newest: TimeSpan, earlier: list[TimeSpan]
 ) -> list[tuple[str, str]]:
     """Return the commands that download the continuous backup.
 
     Each command names its timeline, because a new timeline may begin before the user runs it."""
 
-    def command(period: Period) -> str:
+    def command(span: TimeSpan) -> str:
+        period = span.period
+        assert period is not None
         # A target's own URL lacks the options of an S3 bucket, such as its endpoint.
         url = shlex.quote(cluster.backup_url or period.target.url)
         return f"kvctl backup download {url} moment.db --timeline {period.timeline}"
 
     commands = [
-        ("Newest state", command(newest)),
-        ("A time", f"{command(newest)} \\\n  --at '{time_text(newest.end)}'"),
+        ("Newest state", command(newest) + _revision_flag(newest)),
+        ("A time", f"{command(newest)} \\\n  --at '{time_text(newest.end.timestamp())}'"),
     ]
     for span in earlier:
-        assert span.period is not None
         end = f"revision {span.last_revision:,} at {time_text(span.end.timestamp())}"
-        has_lost_changes = span.last_revision < span.period.last_revision
-        flag = f" --rev {span.last_revision}" if has_lost_changes else ""
-        commands.append((f"Earlier cluster, {end}", command(span.period) + flag))
+        commands.append((f"Earlier cluster, {end}", command(span) + _revision_flag(span)))
     return commands
+
+
+def _revision_flag(span: TimeSpan) -> str:
+    """Return the flag that stops a restore before the changes that are lost, if there are any."""
+    is_cut_short = span.period and span.last_revision < span.period.last_revision
+    return f" --rev {span.last_revision}" if is_cut_short else ""
 
 
 def _restore_commands(

@@ -255,7 +255,7 @@ def _preview_copy(
         source_text = f"from the snapshot {label_of(origin, name)}"
     else:
         moment = _backup_moment(origin, revision)
-        keys = continuous_backup.keys_at(moment, prefix)
+        keys = continuous_backup.keys_at(origin, moment, prefix)
         facts.notes = list(moment.notes)
         source_text = f"from the backup of {time_text(moment.time)} (revision {moment.revision})"
     destination = "" if is_restore else f"to {show(target) or request.cluster.name}"

@@ -39,7 +39,7 @@ from kvserver.tools.cli.printing import human_size
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
 
 if TYPE_CHECKING:
-    from kvserver.backup import Catalog, Moment, Period, Restored, Runner, Timeline
+    from kvserver.backup import Catalog, Extent, Moment, Restored, Runner, Timeline
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -303,18 +303,27 @@ def _serve_metrics(runner: Runner, address: str) -> None:
 
 @backup.command("list", arguments="<url>", help="Print the periods that can be restored.")
 def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import describe_timeline, listed_problems, open_target, read_catalog
+    from kvserver.backup import (
+        coverage_of,
+        describe_timeline,
+        listed_problems,
+        open_target,
+        read_catalog,
+    )
 
     catalog = read_catalog(open_target(arguments[0]))
-    age = SystemClock().wall() - catalog.newest().end
-    rows = _distinct_rows(catalog)
+    catalog.newest()  # fails if there is no backup
+    coverage = coverage_of(catalog, lists_all=True)
+    age = SystemClock().wall() - coverage.until
+    rows = _distinct_rows([_row(extent) for extent in coverage.restorable])
     lines = list(_period_lines(catalog, rows))
-    if rows[-1]["lastRevision"] < catalog.newest().last_revision:
-        lines.append("Changes are missing, so the newest state can't be restored.")
-        age = SystemClock().wall() - rows[-1]["end"]
+    if coverage.lost_text:
+        lines.append(coverage.lost_text)
+    if coverage.damage:
+        lines.append(f"The newest state can't be fully restored, because {coverage.damage}.")
     else:
         lines.append(f"The newest restorable time was {_age_text(age)}.")
-    problems = list(listed_problems(catalog))
+    problems = list(dict.fromkeys([*listed_problems(catalog), *map(str, coverage.losses)]))
     timelines = []
     if len(catalog.candidates) > 1:
         timelines = [describe_timeline(catalog, period.timeline) for period in catalog.candidates]
@@ -343,9 +352,8 @@ def _choice_data(timeline: Timeline) -> dict[str, Any]:
     }
 
 
-def _distinct_rows(catalog: Catalog) -> list[dict[str, Any]]:
-    """Return the rows of `backup list`. A row is left out if a later row has all its snapshots."""
-    rows = [row for period in catalog.periods for row in _period_rows(period)]
+def _distinct_rows(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Leave out each row for which a later row has all its snapshots."""
     distinct = []
     for index, row in enumerate(rows):
         later_rows = rows[index + 1 :]
@@ -360,28 +368,24 @@ def _covers(row: dict[str, Any], other: dict[str, Any]) -> bool:
     return set(other["snapshots"]) <= set(row["snapshots"])
 
 
-def _period_rows(period: Period) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `backup list` for a period. Wherever the backup is missing changes, a new
-    row begins."""
-    for first, end in period.split_at_missing_changes():
-        snapshots = [
-            snapshot
-            for snapshot in period.snapshots
-            if first.revision <= snapshot.revision <= end.revision
-        ]
-        is_first = first == period.snapshots[0]
-        start = period.start if is_first else first.time
-        yield {
-            "clusterID": f"{period.cluster_id:x}",
-            "timeline": period.timeline,
-            "start": start,
-            "end": end.time,
-            "gaps": [(since, until) for since, until in period.gaps if start <= since <= end.time],
-            "firstRevision": period.first_revision if is_first else first.revision,
-            "lastRevision": end.revision,
-            "snapshots": [snapshot.name for snapshot in snapshots],
-            "snapshotBytes": sum(snapshot.size_bytes for snapshot in snapshots),
-        }
+def _row(extent: Extent) -> dict[str, Any]:
+    period = extent.period
+    snapshots = [
+        snapshot
+        for snapshot in period.snapshots
+        if extent.first_revision <= snapshot.revision <= extent.last_revision
+    ]
+    return {
+        "clusterID": f"{period.cluster_id:x}",
+        "timeline": period.timeline,
+        "start": extent.start,
+        "end": extent.end,
+        "gaps": extent.gaps,
+        "firstRevision": extent.first_revision,
+        "lastRevision": extent.last_revision,
+        "snapshots": [snapshot.name for snapshot in snapshots],
+        "snapshotBytes": sum(snapshot.size_bytes for snapshot in snapshots),
+    }
 
 
 def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]:

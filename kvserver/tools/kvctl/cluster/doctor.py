@@ -144,7 +144,7 @@ def _fields(finding: Finding) -> dict[str, object]:
 def check_backup(url: str, cluster_id: int = 0) -> Finding:
     """Check that the continuous backup at `url` can restore a recent moment. `cluster_id` is the ID
     of this machine's cluster of `keydeck init`, or 0."""
-    from kvserver.backup import open_target, read_catalog
+    from kvserver.backup import coverage_of, open_target, read_catalog
 
     advice = "Check that `kvctl backup run` is running, and read its log."
     if cluster_id:
@@ -156,8 +156,7 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
     try:
         catalog = in_thread(lambda: read_catalog(open_target(url))).result(BACKUP_READ_SECONDS)
         period = catalog.newest()
-        moment = period.at_revision(period.last_revision)
-        users_problem = period.users_problem(SystemClock().wall())
+        problem = coverage_of(catalog).damage or period.users_problem(SystemClock().wall())
     except (KeydeckError, TimeoutError) as error:
         reason = str(error) or f"no response for {BACKUP_READ_SECONDS} s"
         summary = f"The backup at {url} can't be read: {reason}"
@@ -172,12 +171,13 @@ def check_backup(url: str, cluster_id: int = 0) -> Finding:
             f"The backup at {url} ends with the data of another cluster, {period.cluster_id:x}."
         )
         return Finding(FindingId.BACKUP_FAILED, Severity.DANGER, "Backup failed", summary, advice)
-    age_seconds = max(0, SystemClock().wall() - moment.time)
-    summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."
+    age_seconds = max(0, SystemClock().wall() - period.end)
+    revision = period.last_revision
+    summary = f"The backup at {url} ends with revision {revision}, {age_seconds:.0f} s ago."
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding(FindingId.BACKUP_OVERDUE, Severity.DANGER, "Backup overdue", summary, advice)
-    if users_problem:
-        summary = f"The backup at {url} is incomplete: {users_problem}."
+    if problem:
+        summary = f"The backup at {url} is incomplete: {problem}."
         return Finding(FindingId.BACKUP_FAILED, Severity.DANGER, "Backup failed", summary, advice)
     # `candidates` has one period for each timeline. With several, the user must choose.
     if len(catalog.candidates) > 1:

@@ -466,7 +466,7 @@ def test_failed_and_overdue_backups_alert_until_one_succeeds(
 def test_health_alerts_do_not_read_the_backups_storage(observe, prod, monkeypatch) -> None:
     ContinuousBackup.objects.create(cluster=prod, is_on=True)
     monkeypatch.setattr(
-        continuous_backup, "periods", lambda cluster: pytest.fail("the storage was read")
+        continuous_backup, "catalogs", lambda cluster: pytest.fail("the storage was read")
     )
     observe(FULL)
     assert firing()
@@ -483,7 +483,7 @@ def test_unreadable_backup_is_overdue_only_after_the_allowed_lag(prod, monkeypat
 
     ContinuousBackup.objects.create(cluster=prod, is_on=True)
     ContinuousBackup.objects.update(changed_at=now() - timedelta(days=1))
-    monkeypatch.setattr(continuous_backup, "periods", fail)
+    monkeypatch.setattr(continuous_backup, "catalogs", fail)
     assert checked() == {"backup-failed"}
     Alert.objects.update(started_at=now() - LAG_MAX)
     assert checked() == {"backup-failed", "backup-overdue"}
@@ -588,7 +588,7 @@ def saved(prod: Cluster, settings, tmp_path, monkeypatch) -> dict[str, str]:
     settings.SNAPSHOT_DIR = tmp_path
     snapshot_directory.prepare(prod)
     (tmp_path / "saved.db").touch()
-    monkeypatch.setattr(saved_snapshots, "recent_damage_of", lambda path: "")
+    monkeypatch.setattr(saved_snapshots, "verify_if_due", lambda row, days: None)
     return {"state": Snapshot.State.VERIFIED, "file": "saved.db"}
 
 
@@ -614,7 +614,7 @@ def test_backup_that_became_unreadable_in_the_future_is_overdue(prod, monkeypatc
     def fail(cluster: Cluster) -> None:
         raise OSError("the storage doesn't respond")
 
-    monkeypatch.setattr(continuous_backup, "periods", fail)
+    monkeypatch.setattr(continuous_backup, "catalogs", fail)
     with clock_ahead(YEARS):
         ContinuousBackup.objects.create(cluster=prod, is_on=True)
     assert backup_alerts(YEARS) == {"backup-failed"}

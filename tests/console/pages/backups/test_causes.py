@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
@@ -26,6 +28,8 @@ from console.models import (
 from console.monitoring.alerts import check_backups
 from console.monitoring.background import Lease
 from console.monitoring.deliveries import queue_messages
+from kvserver.backup import Policy
+from kvserver.backup.series_writer import HEALINGS_MAX
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, text_of
@@ -84,8 +88,10 @@ class Backups:
         return {"scheduled"}
 
     def continuous_file_damaged(self) -> set[str]:
+        [running] = self.runners._runners.values()
+        running.progress.healings += [time.monotonic()] * HEALINGS_MAX  # or it would heal at once
         damage(max(continuous_backup.directory_of(self.cluster).glob("*/snapshots/*.db")))
-        self.wait_for_error("is damaged")
+        self.wait_for_error("keeps losing or damaging files")
         return {"continuous"}
 
     def directory_missing(self) -> set[str]:
@@ -103,7 +109,7 @@ def backups(db, settings, tmp_path: Path, monkeypatch) -> Iterator[Backups]:
     settings.CONSOLE_DIR, settings.SNAPSHOT_DIR = tmp_path, tmp_path / "snapshots"
     monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
     monkeypatch.setattr("console.monitoring.background.VALID_SECONDS", 3600.0)
-    monkeypatch.setattr(continuous_backup, "VERIFY_SECONDS", 0.1)
+    monkeypatch.setattr("kvserver.backup.Policy", partial(Policy, check_seconds=0.2))
     monkeypatch.setattr(continuous, "lease", Lease())
     continuous.lease.renew()
     clear_sampler_cache()

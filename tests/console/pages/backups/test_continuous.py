@@ -183,7 +183,8 @@ def test_page_reports_missing_changes(backups, cluster, as_admin, store, prefix)
     max(path for path in directory_of(cluster).glob("*/changes/**/*") if path.is_file()).unlink()
     page = as_admin.get(PAGE)
     assert "are missing" in text_of(page, "[data-fact=continuous-failure]")
-    assert "Restorable" not in page.text
+    assert cell(page.text, "Period") == ["Damaged", "Recorded"]
+    assert cell(page.text, "To")[1] in text_of(page, "#continuous .lead")
 
 
 def test_recovery_shows_the_directory_only_to_admins_if_people_sign_in_to_etcd(
@@ -435,6 +436,23 @@ def test_missing_changes_of_an_earlier_backup_are_not_shown_as_recorded(
     assert f"download {earlier} moment.db --timeline 1 --rev 4" in recovery.text
 
 
+def test_damage_that_a_restore_meets_is_healed(
+    quick_checks, backups, cluster, as_admin, store, prefix
+) -> None:
+    restorable_time(backups, cluster)
+    store.put(prefix + b"key", b"1")
+    restorable_time(backups, cluster)
+    file = max(directory_of(cluster).glob("*/changes/*/0*"))
+    file.write_bytes(file.read_bytes()[::-1])
+    assert "is damaged" in problem(restore(as_admin, prefix, "now"))
+    assert firing() == {"backup-failed"}
+    run_until(backups, lambda: backup_state(cluster).status == "on")
+    assert "can't be restored" in fact(as_admin.get(PAGE), "continuous-failure")
+    backups.stop()
+    store.delete(prefix + b"key")
+    assert effect(restore(as_admin, prefix, "now")) == "Create 1 key"
+
+
 @pytest.mark.parametrize("is_running", [True, False])
 def test_missing_changes_are_not_shown_as_recorded_after_a_new_snapshot(
     quick_checks, backups, cluster, as_admin, store, prefix, is_running: bool
@@ -451,7 +469,8 @@ def test_missing_changes_are_not_shown_as_recorded_after_a_new_snapshot(
     run_until(backups, lambda: len(list(directory_of(cluster).glob("*/snapshots/*.db"))) == 2)
     restorable_time(backups, cluster)
     page = as_admin.get(PAGE).text
-    assert cell(page, "Period") == ["Recorded", "Gap", "Recorded"]
-    new, _, old = map(numbers, cell(page, "Revisions"))
+    periods = [period for period in cell(page, "Period") if period != "Gap"]
+    assert periods == ["Recorded", "Damaged", "Recorded"]
+    new, *_, old = map(numbers, cell(page, "Revisions"))
     assert (old[1], new[1]) == (kept, last)
     assert new[0] == last or not is_running  # a new timeline has the history of its snapshot

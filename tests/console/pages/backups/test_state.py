@@ -97,8 +97,8 @@ def test_refreshes_read_a_services_backup_once_a_minute(
     cluster.slug = LOCAL
     cluster.save()
     write_series(open_target(cluster.backup_url), int(now().timestamp()) - 60, range(2, 5), [2])
-    reads, periods = [], continuous_backup.periods
-    monkeypatch.setattr(continuous_backup, "periods", lambda c: reads.append(c) or periods(c))
+    reads, catalogs = [], continuous_backup.catalogs
+    monkeypatch.setattr(continuous_backup, "catalogs", lambda c: reads.append(c) or catalogs(c))
     monkeypatch.setattr(
         "console.monitoring.continuous_backup.SERVICE_STATE_AGE_MAX", timedelta(hours=1)
     )

@@ -10,6 +10,7 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import Reader
+from console.domain.backups.archive import Archive
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import sampler
@@ -135,6 +136,7 @@ def test_recovery_opens_without_an_etcd_sign_in_and_warns_of_a_newer_backup(
         return health_of([silent(1)])
 
     monkeypatch.setattr(Reader, "health", down)
+    monkeypatch.setattr(Archive, "has", lambda archive, file: True)
     account = make_account("root") if is_admin else make_account("olga", dead, Role.OPERATOR)
     browser = browser_of(account)
     page = browser.get(reverse("recovery", args=[dead.slug]), {"restore": "all"})
@@ -147,6 +149,7 @@ def test_snapshot_from_the_future_is_not_shown_as_the_newest(dead: Cluster, monk
     for offset in (YEARS, timedelta(days=-3)):
         with clock_ahead(offset):
             newest = Snapshot.objects.create(cluster=dead, state=Snapshot.State.VERIFIED)
+    monkeypatch.setattr(Archive, "has", lambda archive, file: True)
     monkeypatch.setattr(Reader, "health", lambda reader, *events: health_of([silent(1)]))
     browser = browser_of(make_account("root"))
     assert browser.get(reverse("recovery", args=[dead.slug])).context["backup"] == newest

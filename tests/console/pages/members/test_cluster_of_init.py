@@ -19,7 +19,7 @@ from console.models import LOCAL, Cluster
 from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
 from console.serving.first_start import register_connection
-from kvserver.backup import delete_timeline, open_target, save_snapshot
+from kvserver.backup import delete_timeline, init_backup, open_target, save_snapshot
 from kvserver.client import Client
 from kvserver.testing.ports import free_ports
 from tests.backup.helpers import write_series, write_users_files
@@ -179,6 +179,8 @@ def test_backup_of_the_service_is_monitored_and_restores_keys(
     local: Cluster, as_admin, store, prefix: bytes, monkeypatch
 ) -> None:
     monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
+    assert backup_state(local).status == "unknown"
+    init_backup(open_target(local.backup_url))
     assert backup_state(local).is_lagging
     revision = store.put(prefix + b"lost", b"1")
     with Client(local.endpoint_list) as client:

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 from django.urls import reverse
 
+from console.domain.backups.archive import Archive
 from console.domain.roles import Role
 from console.jobs.backups.snapshot_job import source
 from console.models import Cluster, Snapshot
@@ -34,6 +35,11 @@ from tests.support.storage.snapshots import key_value
 
 OLD, NEW = responding(1, leader_id=0), responding(2, leader_id=0, raft_index=101)
 LOST = [silent(number) for number in (3, 4, 5)]
+
+
+@pytest.fixture(autouse=True)
+def snapshots_have_files(monkeypatch) -> None:
+    monkeypatch.setattr(Archive, "has", lambda archive, file: True)
 
 
 @pytest.fixture

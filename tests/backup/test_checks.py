@@ -1,0 +1,271 @@
+"""A running backup finds its damaged and missing objects, heals, and claims only what restores."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvserver.backup import (
+    Catalog,
+    ChangeLog,
+    Checker,
+    Extent,
+    Retention,
+    TargetError,
+    coverage_of,
+    format,
+    open_target,
+    read_catalog,
+    read_keys,
+)
+from kvserver.backup.checks import DAY_SECONDS, RETRY_SECONDS_MAX, WEEK_SECONDS
+from kvserver.backup.series_writer import HEALINGS_MAX
+from kvserver.backup.threads import in_thread
+from tests.backup.fakes import FakeClock, FakeTarget
+from tests.backup.helpers import write_series
+from tests.backup.world import ALL, POLICY, SETTLE_SECONDS, World
+
+pytestmark = pytest.mark.integration
+
+T = 1_800_000_000
+CHECK_SECONDS = 20
+
+
+@pytest.fixture
+def world(monkeypatch) -> Iterator[World]:
+    """A backup that reads all its objects every CHECK_SECONDS."""
+    for name in ("DAY_SECONDS", "WEEK_SECONDS"):
+        monkeypatch.setattr(f"kvserver.backup.checks.{name}", CHECK_SECONDS)
+    world = World()
+    world.cluster.put(b"first")
+    world.start()
+    world.settle()
+    yield world
+    world.close()
+
+
+def restart(world: World, **policy: object) -> None:
+    world.stop()
+    world.policy = replace(POLICY, **policy)
+    world.start()
+    world.settle()
+
+
+def damage(objects: dict[str, bytes], name: str, how: str = "overwrite") -> None:
+    data = objects.pop(name)
+    if how == "overwrite":
+        objects[name] = data[:-8] + b"damaged!"
+    elif how == "truncate":
+        objects[name] = data[:20]
+
+
+def names_in(objects: dict[str, bytes], folder: str) -> list[str]:
+    return sorted(name for name in objects if name.startswith(folder))
+
+
+def assert_restores(world: World, catalog: Catalog, extent: Extent) -> None:
+    """Restore each revision of an extent, its first and last time, and some times in between."""
+    kvs_at = {data.revision: data.kvs for _, data in world.cluster.past}
+    for revision in range(extent.first_revision, extent.last_revision + 1):
+        assert read_keys(catalog.find(revision=revision), ALL) == kvs_at[revision]
+    between = [world.loop.rng.uniform(extent.start, extent.end) for _ in range(8)]
+    for time in (extent.start, extent.end, *between):
+        if not any(since < time < until for since, until in extent.gaps):
+            moment = catalog.find(time=time)
+            assert read_keys(moment, ALL) == kvs_at[moment.revision]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_after_random_damage_all_that_is_called_restorable_restores(world: World, seed: int):
+    rng = world.loop.rng
+    rng.seed(seed)
+    restart(world, snapshot_seconds=50)
+    for _ in range(2):
+        for _ in range(14):
+            action = rng.choice(["put"] * 8 + ["password", "restart"])
+            if action == "restart" and not format.list_losses(world.target):
+                restart(world, snapshot_seconds=50)
+            elif action == "password":
+                world.cluster.set_password()
+            else:
+                world.cluster.put(b"k%d" % rng.randrange(4))
+            world.wait(rng.choice((0.1, 1, 3, 12)))
+        folders = ("changes", "changes", "snapshots", "snapshots", "users", "heads", "index")
+        for folder in rng.sample(folders, 3):
+            if names := names_in(world.objects, folder):
+                name = rng.choice([names[-1], rng.choice(names)])
+                damage(world.objects, name, rng.choice(("overwrite", "truncate", "remove")))
+        stored = {name for name in world.objects if not name.startswith("losses")}
+        world.wait(CHECK_SECONDS + SETTLE_SECONDS)
+        world.settle()  # this restores the present
+        assert stored <= world.objects.keys()
+        catalog = world.catalog()
+        coverage = coverage_of(catalog)
+        assert not coverage.damage and len(catalog.candidates) == 1
+        for extent in coverage.restorable:
+            assert_restores(world, catalog, extent)
+
+
+@pytest.mark.parametrize("how", ["overwrite", "truncate", "remove"])
+@pytest.mark.parametrize("folder", ["changes", "snapshots"])
+def test_lost_present_gets_one_snapshot_and_a_report(world: World, folder, how, caplog) -> None:
+    restart(world, snapshot_seconds=10_000)
+    world.cluster.put(b"k")
+    world.settle()
+    damage(world.objects, names_in(world.objects, folder)[-1], how)
+    snapshots = set(names_in(world.objects, "snapshots"))
+    world.wait(CHECK_SECONDS)
+    world.settle()
+    world.wait(5 * CHECK_SECONDS)
+    assert len(set(names_in(world.objects, "snapshots")) - snapshots) == 1
+    assert "can't be restored" in coverage_of(world.catalog()).lost_text
+    assert "can't be restored" in caplog.text and world.running[-1][0].progress.gaps == 1
+
+
+def test_damaged_copy_of_the_users_is_replaced(world: World) -> None:
+    restart(world, snapshot_seconds=10_000)
+    for name in names_in(world.objects, "users"):
+        damage(world.objects, name)
+    world.wait(CHECK_SECONDS)
+    world.settle()  # this checks the password
+    assert coverage_of(world.catalog()).lost_text == ""
+
+
+def test_intact_backup_gets_no_loss_and_no_snapshot_while_it_expires(world: World) -> None:
+    restart(world, snapshot_seconds=30, retention=Retention(seconds=60))
+    for _ in range(60):
+        world.cluster.put(b"k")
+        world.wait(4)
+        assert not names_in(world.objects, "losses")
+        assert not world.running[-1][0].progress.healings
+
+
+@pytest.mark.parametrize("how", ["overwrite", "truncate", "remove"])
+def test_storage_that_damages_every_snapshot_causes_no_loop(world: World, how: str) -> None:
+    restart(world, snapshot_seconds=400)
+    seen: set[str] = set()
+    for _ in range(1000):
+        for name in set(names_in(world.objects, "snapshots")) - seen:
+            seen.add(name)
+            damage(world.objects, name, how)
+        world.wait(1)
+    assert len(seen) == 1 + HEALINGS_MAX + 2
+    progress = world.running[-1][0].progress
+    assert "keeps losing or damaging files" in progress.error and progress.lag_seconds > 60
+
+
+def test_retention_keeps_the_last_state_that_can_be_restored(world: World) -> None:
+    restart(world, snapshot_seconds=30, retention=Retention(seconds=40))
+    seen = set(names_in(world.objects, "snapshots"))
+    for _ in range(600):
+        for name in set(names_in(world.objects, "snapshots")) - seen:
+            seen.add(name)
+            damage(world.objects, name)
+        world.wait(0.5)
+    assert read_keys(world.catalog().find(), ALL) == world.cluster.data.kvs
+
+
+def test_check_that_hangs_does_not_delay_the_changes(world: World, monkeypatch) -> None:
+    async def hanging(function, *arguments):
+        if getattr(function, "__name__", "") == "check":
+            await world.loop.create_future()
+        return await in_thread(function, *arguments)
+
+    monkeypatch.setattr("kvserver.backup.runner.in_thread", hanging)
+    world.wait(CHECK_SECONDS)
+    world.cluster.put(b"k")
+    world.settle()
+
+
+class CountingTarget(FakeTarget):
+    """Counts the reads of snapshots and changes, and fails for the object `unreadable`."""
+
+    unreadable = ""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reads: Counter[str] = Counter()
+        write_series(self, T, range(2, 11), snapshots=[2, 6])
+
+    def chunks(self, name: str) -> Iterator[bytes]:
+        if not name.startswith("heads"):
+            self.reads[name] += 1
+        if name == self.unreadable:
+            raise TargetError("input/output error")
+        return super().chunks(name)
+
+
+def test_present_is_read_daily_and_the_rest_weekly() -> None:
+    target = CountingTarget()
+    clock = FakeClock()
+    checker = Checker(target, clock)
+    for hour in range(int(WEEK_SECONDS / 3600) + 1):
+        clock.seconds = hour * 3600
+        assert not checker.check()
+    old_snapshot, new_snapshot = names_in(target.objects, "snapshots")
+    changes = [target.reads[name] for name in names_in(target.objects, "changes")]
+    assert (target.reads[old_snapshot], target.reads[new_snapshot]) == (2, 8)
+    assert changes == [2, 2, 8, 8]
+
+
+def test_unreadable_object_is_no_loss_and_does_not_stop_the_other_checks() -> None:
+    target = CountingTarget()
+    clock = FakeClock()
+    checker = Checker(target, clock)
+    oldest, *_, target.unreadable = names_in(target.objects, "changes")
+    damage(target.objects, oldest)
+    assert checker.check()
+    for minute in range(120):
+        clock.seconds = minute * 60
+        with pytest.raises(TargetError, match="can't be checked: input/output error"):
+            checker.check()
+    assert target.reads[target.unreadable] < 12
+    assert [loss.object_name for loss in format.list_losses(target)] == [oldest]
+    target.unreadable = ""
+    clock.seconds += RETRY_SECONDS_MAX
+    assert not checker.check()
+
+
+@pytest.mark.parametrize("folder", ["changes", "snapshots"])
+def test_loss_ends_when_the_object_is_put_back(folder: str) -> None:
+    target = CountingTarget()
+    clock = FakeClock()
+    checker = Checker(target, clock)
+    intact = dict(target.objects)
+    damage(target.objects, names_in(target.objects, folder)[-1])
+    assert checker.check()
+    target.objects |= intact
+    clock.seconds += DAY_SECONDS
+    assert not checker.check() and target.objects == intact
+
+
+def test_snapshot_in_a_directory_is_read_when_its_file_changes(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path))
+    write_series(target, T, range(2, 11), snapshots=[2, 6])
+    checker = Checker(target)
+    assert not checker.check()
+    oldest = read_catalog(target).snapshots[0]
+    (tmp_path / oldest.name).write_bytes(bytes(oldest.size_bytes))
+    assert checker.check()
+    lost, kept = coverage_of(read_catalog(target)).extents
+    assert (lost.is_lost, lost.start, lost.end) == (True, T, T + 40)
+    assert (kept.is_lost, kept.first_revision, kept.last_revision) == (False, 6, 10)
+
+
+def test_history_lists_only_near_the_wanted_revision(monkeypatch) -> None:
+    monkeypatch.setattr("kvserver.backup.change_log.FIRST_LISTED_REVISIONS", 4)
+    target = FakeTarget()
+    write_series(target, T, range(2, 200), snapshots=[2])
+    log = ChangeLog(read_catalog(target).periods)
+    starts = []
+    listing = target.list
+    target.list = lambda folder, after="": starts.append(int(after[-19:])) or listing(folder, after)
+    spans = log.spans(ALL, last=150)
+    first = next(spans)
+    assert min(starts) == 147
+    revisions = [entry.revision for span in (first, *spans) for entry in span.entries]
+    assert revisions == list(range(150, 2, -1))
