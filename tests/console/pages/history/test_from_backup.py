@@ -21,7 +21,7 @@ from kvserver.client import Delete, Put
 from tests.backup.helpers import SECONDS_MAX, backing_up, write_series
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import revisions, select, states, text_of, texts
-from tests.console.support.previews import apply, values
+from tests.console.support.previews import apply, ask, values
 from tests.support.members.servers import wait_until
 from tests.tools.cli.calling import call
 
@@ -90,6 +90,15 @@ def test_backup_names_the_account_of_a_change_in_the_console(
     page = as_admin.get(BACKUP, {"key": show(prefix), "author": "eddie"})
     assert texts(page, "[data-fact=author]") == ["127.0.0.1 (for eddie)"]
     assert "(for eddie)" in call("blame", show(prefix), f"--backup={folder}").out
+
+
+def test_moved_keys_link_to_their_job(folder, store, prefix, as_admin) -> None:
+    store.put(prefix + b"old/a", b"v")
+    with recorded(store, folder):
+        preview = ask(as_admin, "move_keys", prefix=prefix + b"old/", target=prefix + b"new/")
+        job = apply(as_admin, preview)
+    page = as_admin.get(BACKUP, {"prefix": show(prefix + b"old/")})
+    assert href(page, "[data-fact=move]") == job.request["PATH_INFO"]
 
 
 def test_restore_writes_only_what_the_revision_replaced(folder, store, prefix, as_admin) -> None:
