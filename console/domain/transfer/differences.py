@@ -35,7 +35,8 @@ class Caution(IntFlag):
     """The value is too large for a cluster with the default --max-request-bytes. The console can't
     read a cluster's actual limit."""
     UNUSUAL = 64
-    """An import would delete the key, and its deletions suggest a wrong file or folder."""
+    """The deletions of an import or copy suggest a wrong file or folder. All of its rows have this
+    caution, and none is written until the user accepts it."""
 
 
 NO_CAUTION = Caution(0)

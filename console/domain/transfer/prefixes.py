@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import re
 
-from kvserver.admin.imports.scope import ends_in_name
-
-SEPARATORS = (b"/", b":", b".")
+from kvserver.admin.imports.naming import ends_in_name
 
 
 def neighbour(prefix: bytes, key: bytes) -> bytes:
@@ -30,27 +28,26 @@ def _likely_separators(prefix: bytes, key: bytes) -> bytes:
     return b"."
 
 
+def _ends_in_separator(folder: bytes) -> bool:
+    """A dot separates the names in `com.example.`, but not in `/Acme Inc.`."""
+    is_dotted = folder.endswith(b".") and b"/" not in folder and not ends_in_name(folder)
+    return is_dotted or folder.endswith((b"/", b":"))
+
+
 def with_separator(folder: bytes, separator: bytes) -> bytes:
     """Add `separator` to the name of a folder, unless the name is empty or ends with one."""
-    return folder + separator if folder and not folder.endswith(SEPARATORS) else folder
+    is_complete = not folder or folder.endswith(separator) or _ends_in_separator(folder)
+    return folder if is_complete else folder + separator
 
 
 def aligned(source: bytes, target: bytes) -> tuple[bytes, bytes]:
     """If only one of two prefixes ends with a separator, add it to the other one. The empty source
     counts as a folder. A source such as `/jobs/2026-` stays, because it selects parts of names."""
-    if not source or source.endswith(SEPARATORS):
+    if not source or _ends_in_separator(source):
         return source, with_separator(target, source[-1:] or b"/")
-    if target.endswith(SEPARATORS) and ends_in_name(source):
+    if _ends_in_separator(target) and ends_in_name(source):
         return source + target[-1:], target
     return source, target
-
-
-def renamed(key: bytes, source: bytes, target: bytes) -> bytes:
-    """Replace the prefix `source` of a key with `target`. If all keys are copied to /backup/, the
-    key /app becomes /backup/app."""
-    if not source and target.endswith(b"/"):
-        return target + key.removeprefix(b"/")
-    return target + key.removeprefix(source)
 
 
 def common_folder(*keys: bytes) -> bytes:

@@ -40,20 +40,19 @@ from console.domain.transfer.prefixes import common_folder
 from console.jobs.transfer.plan import Expired, Plan, open_plan
 from kvserver.admin.batches import Change
 from kvserver.admin.history.changes import paired
+from kvserver.admin.imports.cluster_keys import ClusterKeys
 from kvserver.admin.imports.key_files import KeyFileEntry, key_digest, read_entries, read_items
-from kvserver.admin.imports.scope import ImportScope, syntax_warning
-from kvserver.admin.imports.split_check import ClusterKeys, check_splits
+from kvserver.admin.imports.naming import ROOT, Wording
+from kvserver.admin.imports.plan import Missing, Row, Verdict, plan_import, syntax_warning
+from kvserver.admin.imports.scope import ImportScope
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 from kvserver.limits import REQUEST_BYTES_MAX
 
 NAMES_PER_CALL = 1000
 VALUES_PER_CALL = 64
 """The number of values that one call reads. It is small, because a value may have a megabyte."""
-BLOCK_BYTES = 2 * 2**20
-"""The size of a file's values at which they are compared, even if they are fewer."""
 WARNINGS_SHOWN = 5
-EXPORT_ENTRIES_CHECKED = 16
-"""How many entries decide whether a file is an export. People add their own entries at its top."""
+FIELD_NAMES = Wording(stripped='"Prefix in the file"', prune='"Also delete"')
 
 T = TypeVar("T")
 Differences = Iterator[Difference | None]
@@ -70,21 +69,6 @@ def walk(reader: Reader, keys: KeyRange, revision: int, *, has_values: bool) -> 
 def blocks(items: Iterable[T], size: int = VALUES_PER_CALL) -> Iterator[list[T]]:
     rest = iter(items)
     while block := list(islice(rest, size)):
-        yield block
-
-
-def _entry_blocks(entries: Iterable[KeyFileEntry]) -> Iterator[list[KeyFileEntry]]:
-    """Like `blocks`, but a block also ends when its values reach `BLOCK_BYTES`."""
-    block: list[KeyFileEntry] = []
-    size_bytes = 0
-    for entry in entries:
-        block.append(entry)
-        size_bytes += len(entry.value)
-        if len(block) == VALUES_PER_CALL or size_bytes >= BLOCK_BYTES:
-            yield block
-            block = []
-            size_bytes = 0
-    if block:
         yield block
 
 
@@ -147,13 +131,6 @@ def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differe
             yield move(key, name, existing[name]).under(source)
 
 
-def _with_current_keys(
-    reader: Reader, entries: Iterable[KeyFileEntry]
-) -> Iterator[tuple[KeyFileEntry, Key | None]]:
-    for block in _entry_blocks(entries):
-        yield from zip(block, reader.keys_at([entry.key for entry in block], 0), strict=True)
-
-
 def _entry_difference(
     entry: KeyFileEntry, now: Key | None, may_attach: Callable[[int], bool], *, restores: bool
 ) -> Difference | None:
@@ -163,11 +140,18 @@ def _entry_difference(
     return found.with_caution(Caution.LARGE, when=found.change.size_bytes > REQUEST_BYTES_MAX)
 
 
-def _cluster_keys(reader: Reader) -> ClusterKeys:
-    def names(ranges: Sequence[KeyRange]) -> Iterator[bytes]:
-        return (key.key for keys in ranges for key in walk(reader, keys, 0, has_values=False))
+def _cluster_keys(reader: Reader) -> ClusterKeys[Key]:
+    def names(ranges: Sequence[KeyRange], limit: int) -> Iterator[bytes]:
+        for keys in ranges:
+            if limit:
+                yield from (key.key for key in reader.part(keys, limit).keys)
+            else:
+                yield from (key.key for key in walk(reader, keys, 0, has_values=False))
 
-    return ClusterKeys(lambda keys: reader.keys_at(keys, 0), names, Denied)
+    def under(prefix: bytes) -> Iterator[Key]:
+        return walk(reader, prefix_range(prefix), 0, has_values=True)
+
+    return ClusterKeys(lambda keys: reader.keys_at(keys, 0), names, under, Denied)
 
 
 def from_upload(
@@ -177,93 +161,86 @@ def from_upload(
 
     `kind` is the file's format. `prefix` replaces `stripped` in the file's keys. With `deletes`,
     the other keys under `prefix` are deleted."""
-    source = parse(stripped)
     target = parse(prefix)
-    pruned = target if deletes else b""
-    may_attach = _lease_checker(reader)
+    scope = ImportScope(target, [target] if deletes else [], parse(stripped), wording=FIELD_NAMES)
+    return _imported(reader, plan, kind, scope, _lease_checker(reader))
+
+
+def from_copy(
+    reader: Reader, plan: Plan, source_prefix: str, prefix: str, *, deletes: bool, spared: list[str]
+) -> Differences:
+    """Yield the differences that import the plan's source file, which has the keys under
+    `source_prefix`, to `prefix`. With `deletes`, the other keys under `prefix` are deleted, except
+    those under `spared`."""
+    target = parse(prefix)
+    _require_keys(plan, source_prefix)
+    scope = ImportScope(
+        target,
+        [target] if deletes else [],
+        parse(source_prefix) or (ROOT if target else b""),
+        spared=list(map(parse, spared)),
+        wording=Wording("copy"),
+    )
+    for found in _imported(reader, plan, "ndjson", scope, _no_lease):
+        yield found.under(target) if found else None
+
+
+def _imported(
+    reader: Reader, plan: Plan, kind: str, scope: ImportScope, may_attach: Callable[[int], bool]
+) -> Differences:
+    """Yield the differences of `plan_import`, and record its verdict in the plan."""
     warnings = []
     folder = None
     with plan.source_path.open("rb") as file:
-        items = read_items(file, kind, must_be_complete=deletes)
-        first = list(islice(items, EXPORT_ENTRIES_CHECKED))
-        is_export = any(isinstance(item, KeyFileEntry) and item.is_exported for item in first)
-        keeps_names = source == target or (is_export and not source)
-        scope = ImportScope(pruned=pruned) if keeps_names else ImportScope(target, pruned, source)
-        for entry, now in _with_current_keys(reader, scope.placed(chain(first, items))):
-            if not entry.key.startswith(target):
-                raise BadPlan(
-                    f"the file has the key {show(entry.key[:200])}, which is outside {prefix}. To "
-                    'rename the keys, enter their folder in "Prefix in the file". To keep their '
-                    'names, leave both that field and "Import to" empty'
-                )
-            folder = common_folder(entry.key if folder is None else folder, entry.key)
-            found = _entry_difference(entry, now, may_attach, restores=False)
-            before = now.value if now else None
-            if found and (warning := syntax_warning(entry.key, before, entry.value)):
-                warnings.append(f"The new value of {show(entry.key[:200])} has {warning}.")
-            yield found
-    check_splits(scope, _cluster_keys(reader), '"Also delete"')
-    scope.check_keys()
-    if deletes:
-        yield from _import_deletions(reader, plan, scope)
-    plan.facts.folder = prefix or show(folder or b"")
+        items = read_items(file, kind, must_be_complete=bool(scope.pruned))
+        for step in plan_import([("", items)], scope, _cluster_keys(reader)):
+            match step:
+                case Row(entry, now):
+                    folder = common_folder(entry.key if folder is None else folder, entry.key)
+                    # A key in another folder would vanish with its original.
+                    attaches = _no_lease if entry.is_renamed else may_attach
+                    found = _entry_difference(entry, now, attaches, restores=False)
+                    before = now.value if now else None
+                    if found and (warning := syntax_warning(entry.key, before, entry.value)):
+                        warnings.append(f"The new value of {show(entry.key[:200])} has {warning}.")
+                    yield found
+                case Missing(now):
+                    yield difference(None, now, _no_lease)
+                case Verdict():
+                    plan.record_verdict(step)
+    plan.facts.folder = show(scope.naming.prefix or folder or b"")
     plan.facts.notes += warnings[:WARNINGS_SHOWN]
-    plan.facts.notes += [f"Warning: {warning}." for warning in scope.value_warnings()]
     if len(warnings) > WARNINGS_SHOWN:
         plan.facts.notes.append(f"In all, {len(warnings):,} new values have syntax errors.")
 
 
-def _import_deletions(reader: Reader, plan: Plan, scope: ImportScope) -> Differences:
-    """Yield the deletions of the keys that the file lacks. Those that kvctl would skip or refuse
-    get a caution."""
-    for key in walk(reader, prefix_range(scope.pruned), 0, has_values=True):
-        if any(scope.deleted([key])) or (key.lease and not scope.has(key.key)):
-            yield difference(None, key, _no_lease)
-    if scope.deletion_objection():
-        plan.mark_deletions(Caution.UNUSUAL)
-
-
-def from_file(
-    reader: Reader,
-    plan: Plan,
-    kind: str,
-    prefix: str,
-    *,
-    deletes: bool,
-    attaches: bool,
-    restores: bool = False,
-    source_prefix: str = "",
-    keeps_source: bool = False,
-) -> Differences:
-    """Yield the differences that copy the plan's source file, whose keys are under `prefix`.
-
-    With `deletes`, the other keys under `prefix` are deleted. With `attaches`, keys keep the leases
-    that the file names, if these still exist. Raises `BadPlan` if the file has no keys, except for
-    a restore with `deletes`: the folder may have been empty at that time.
-
-    `kind` is the file's format. With `restores`, a key that has no lease in the file loses its
-    current lease. `source_prefix` is the prefix that copied keys had in their source. With
-    `keeps_source`, no key with that prefix is deleted."""
-    name = parse(prefix)
-    may_attach = _lease_checker(reader) if attaches else _no_lease
-    seen: set[bytes] = set()
-    with plan.source_path.open("rb") as file:
-        for entry, now in _with_current_keys(reader, read_entries(file, kind)):
-            seen.add(key_digest(entry.key))
-            found = _entry_difference(entry, now, may_attach, restores=restores)
-            yield found.under(name) if found else None
-    if not seen and not (restores and deletes):
+def _require_keys(plan: Plan, source_prefix: str) -> None:
+    """Raise `BadPlan` if the plan's source file is empty."""
+    if not plan.source_path.stat().st_size:
         where = f" under {source_prefix}" if source_prefix else ""
         # The notes may say why, for example that a backup was paused at the requested time.
         sentences = [f"the source has no keys{where}.", *plan.facts.notes]
         raise BadPlan(" ".join(sentences).removesuffix("."))
+
+
+def from_backup(reader: Reader, plan: Plan, prefix: str, *, deletes: bool) -> Differences:
+    """Yield the differences that restore the keys in the plan's source file, with their leases.
+
+    With `deletes`, the other keys under `prefix` are deleted, and the file may be empty: the folder
+    may have been empty at that time."""
+    name = parse(prefix)
+    if not deletes:
+        _require_keys(plan, prefix)
+    may_attach = _lease_checker(reader)
+    seen: set[bytes] = set()
+    with plan.source_path.open("rb") as file:
+        for entry, now in _cluster_keys(reader).paired(read_entries(file, "ndjson")):
+            seen.add(key_digest(entry.key))
+            found = _entry_difference(entry, now, may_attach, restores=True)
+            yield found.under(name) if found else None
     if deletes:
         listed = walk(reader, prefix_range(name), 0, has_values=False)
-        others = (key.key for key in listed if key_digest(key.key) not in seen)
-        if keeps_source:
-            source = parse(source_prefix)
-            others = (key for key in others if not key.startswith(source))
-        for names in blocks(others):
+        for names in blocks(key.key for key in listed if key_digest(key.key) not in seen):
             for now in reader.keys_at(names, 0):
                 found = difference(None, now, _no_lease)
                 yield found.under(name) if found else None
@@ -432,7 +409,7 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
     seen: set[bytes] = set()
     try:
         for found in chain.from_iterable(
-            _undo_differences_of_plan(reader, token) for token in applied
+            _undo_differences_of_plan(reader, plan, token) for token in applied
         ):
             names = {key_digest(change.key) for change in found.changes} if found else set()
             if seen.isdisjoint(names):
@@ -450,9 +427,10 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
             plan.facts.notes.append(f"The change's {len(applied)} jobs are undone together.")
 
 
-def _undo_differences_of_plan(reader: Reader, token: str) -> Differences:
+def _undo_differences_of_plan(reader: Reader, plan: Plan, token: str) -> Differences:
     may_attach = _lease_checker(reader)
     with open_plan(token) as earlier:
+        plan.facts.lists = earlier.facts.lists
         first = next(earlier.sent(), None)
         if first is not None:
             check_cluster(reader, earlier, first.difference.key)
@@ -467,6 +445,7 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
     may_attach = _lease_checker(reader)
     with open_plan(applied) as earlier:
         plan.facts.source = earlier.facts.source
+        plan.facts.lists = earlier.facts.lists
         plan.facts.arguments = earlier.facts.arguments | plan.facts.arguments
         first = next(earlier.unwritten(), None)
         if first is not None:
@@ -516,7 +495,8 @@ COMPARISONS: dict[str, Callable[..., Differences]] = {
         delete_listed,
         move_prefix,
         from_upload,
-        from_file,
+        from_copy,
+        from_backup,
         to_revision,
         before_revision,
         undo,

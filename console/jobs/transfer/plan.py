@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import settings
+from django.utils.text import capfirst
 from django.utils.timezone import now
 
 from console.domain.byte_text import parse, show
@@ -33,6 +34,8 @@ from console.domain.transfer.differences import BadPlan, Caution, Difference
 from console.jobs.transfer.plan_upgrade import FORMAT, upgrade
 from console.models import Job
 from kvserver.admin.batches import Change, batched_by_folder
+from kvserver.admin.imports.plan import Verdict
+from kvserver.admin.imports.split_check import list_of
 from kvserver.admin.secrets.secret_masks import labelled
 
 PREVIEW_SECONDS = 3600
@@ -103,6 +106,10 @@ class PlanFacts:
     """Whether several transactions may be used, because a single one was too large."""
     is_ready: bool = False
     """Whether the comparison has finished, and the plan has its rows."""
+    objection: str = ""
+    """Why the rows have the caution UNUSUAL."""
+    lists: list[str] = field(default_factory=list)
+    """The folders of the imported lists that change, in the order of their keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,10 +300,38 @@ class Plan:
             (inserted.lastrowid, origin.value if origin else None, change.value),
         )
 
-    def mark_deletions(self, caution: Caution) -> None:
-        """Give `caution` to the deletions that have none. A comparison calls this during `fill`."""
-        query = "UPDATE rows SET cautions = ? WHERE kind = 'delete' AND NOT cautions"
-        self._database.execute(query, [caution.value])
+    def record_verdict(self, verdict: Verdict) -> None:
+        """Store the verdict on an import or copy. A comparison calls this during `fill`, after its
+        last row. Raises `BadPlan` if the change is refused."""
+        if verdict.refusals:
+            raise BadPlan(verdict.refusals[0])
+        if verdict.objections:
+            self.facts.objection = " ".join(f"{capfirst(text)}." for text in verdict.objections)
+            self._database.execute("UPDATE rows SET cautions = cautions | ?", [Caution.UNUSUAL])
+        self.facts.notes += [f"Warning: {warning}." for warning in verdict.warnings]
+        keys = self._database.execute("SELECT key FROM row_keys")
+        changed = {list_of(key, verdict.lists) for (key,) in keys}
+        self.facts.lists = [show(folder) for folder in verdict.lists if folder in changed]
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the plan has an objection that the user hasn't overruled with `include`."""
+        query = "SELECT EXISTS (SELECT * FROM rows, plan WHERE cautions & ~included & ?)"
+        return bool(self._value(query, [Caution.UNUSUAL]))
+
+    def partly_selected_list(self) -> bytes:
+        """Return the folder of a list that the selection would change only in part, or b"". A key
+        with a lease that the file lacks belongs to a running program, and not to the list."""
+        lists = list(map(parse, self.facts.lists))
+        if not lists:
+            return b""
+        query = f"SELECT key, is_selected FROM {ROWS} WHERE NOT (kind = 'delete' AND cautions & ?)"
+        choices: dict[bytes, int] = {}
+        for key, is_selected in self._database.execute(query, [Caution.LEASED]).fetchall():
+            folder = list_of(key, lists)
+            if folder and choices.setdefault(folder, is_selected) != is_selected:
+                return folder
+        return b""
 
     def _source_name(self, key: bytes) -> bytes:
         """Return the name that a copied or imported key has in its source."""

@@ -2,8 +2,9 @@
 
 - Format 1 has the keys and the values in the table `rows`.
 - Format 2 has separate tables for them, and adds `source` to the facts.
+- Format 3 adds `objection` and `lists` to the facts, whose defaults suit older plans.
 
-Keydeck 0.1.0 wrote both formats without their number, so they are recognized by their tables.
+Keydeck 0.1.0 wrote the first two formats without their number. Their tables tell them apart.
 
 A conversion spells out the layout that it produces, because the current one may change again."""
 
@@ -16,7 +17,7 @@ from pathlib import Path
 from console.domain.disk_space import room_in
 from console.domain.transfer.differences import BadPlan
 
-FORMAT = 2
+FORMAT = 3
 """The format of new plans. SQLite's `user_version` stores it."""
 
 NEWER = "a newer version of Keydeck has prepared this change. Upgrade the console to continue"

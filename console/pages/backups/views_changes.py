@@ -280,9 +280,8 @@ def backup_restore(request: ConsoleRequest) -> HttpResponse:
             raise NotRestorable("; ".join([text, *map(str, timeline.log.problems)]))
         folder = show(common_folder(keys[0].key, keys[-1].key))
         title = f"Restore keys from the backup to before revision {revision.number}"
-        arguments = {"kind": "ndjson", "prefix": folder, "deletes": False}
-        arguments |= {"attaches": True, "restores": True}
-        facts = PlanFacts(Job.Kind.RESTORE, title, "from_file", arguments, folder)
+        arguments = {"prefix": folder, "deletes": False}
+        facts = PlanFacts(Job.Kind.RESTORE, title, "from_backup", arguments, folder)
         facts.notes = _restore_notes(revision.entries, len(entries), len(keys))
         note(request, "compare keys", title, cluster=request.cluster)
         return open_preview(request, facts, (encode_entry(key, "ndjson") for key in keys))

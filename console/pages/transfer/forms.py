@@ -13,13 +13,14 @@ from console.backups import continuous_backup
 from console.backups.saved_snapshots import archive, label_of
 from console.domain.roles import Role
 from console.domain.transfer.differences import Caution
-from console.domain.transfer.prefixes import aligned, with_separator
+from console.domain.transfer.prefixes import aligned
 from console.models import Cluster, Snapshot
 from console.web.access import ConsoleRequest
 from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField, RevisionField
 from console.web.uploads import UploadForm
 from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
+from kvserver.admin.imports.naming import as_folder
 
 FILE_BYTES_MAX = 80 * 1024 * 1024
 CAUTIONS = [(caution.value, "") for caution in Caution]
@@ -57,9 +58,10 @@ class ImportForm(UploadForm):
     def clean(self) -> None:
         if not self.errors:
             given = self.cleaned_data
-            source = given["stripped"] = with_separator(given["stripped"], b"/")
-            given["prefix"] = with_separator(given["prefix"] or source, source[-1:] or b"/")
-            if given["deletes"] and not given["prefix"]:
+            source = as_folder(given["stripped"])
+            given["stripped"], prefix = aligned(source, given["prefix"] or source)
+            given["prefix"] = as_folder(prefix)
+            if given["deletes"] and not prefix:
                 self.add_error("prefix", "Enter the folder in which other keys are deleted.")
 
     def clean_file(self) -> Any:

@@ -6,6 +6,7 @@ from typing import Any
 
 from console.cluster_api import Reader
 from console.domain.records import Key
+from console.domain.transfer.differences import Caution
 from console.domain.values.diff import compare_bytes, compare_if_small
 from console.domain.values.page_budget import COMPARED_BYTES_MAX, until_spent
 from console.jobs.transfer.plan import Row
@@ -47,12 +48,13 @@ def single_row(reader: Reader, row: Row) -> dict[str, Any]:
 def _row_context(row: Row, current: Key | None) -> dict[str, Any]:
     """`current` is the key as it is in the cluster."""
     difference = row.difference
+    cautions = difference.cautions & ~Caution.UNUSUAL  # which concerns the whole plan
     current_revision = current.mod_revision if current else 0
     return {
         "number": row.number,
         "is_selected": row.is_selected,
         "difference": difference,
-        "cautions": [str(caution.name).lower() for caution in difference.cautions],
+        "cautions": [str(caution.name).lower() for caution in cautions],
         "is_stale": current_revision != difference.change.base,
         "now": current,
     }

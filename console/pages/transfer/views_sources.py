@@ -26,7 +26,7 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.differences import BadPlan
-from console.domain.transfer.prefixes import aligned, common_folder, renamed
+from console.domain.transfer.prefixes import aligned, common_folder
 from console.jobs.transfer.comparisons import walk
 from console.jobs.transfer.plan import PlanFacts
 from console.models import Cluster, Job
@@ -220,13 +220,10 @@ def _preview_copy(
         fields["target"] = show(target)
     kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
     arguments = {"prefix": show(target), "deletes": deletes}
-    file_arguments = {
-        "kind": "ndjson",
-        "attaches": is_restore,
-        "restores": is_restore,
-        "source_prefix": show(prefix),
-    }
-    facts = PlanFacts(kind, "", "from_file", arguments | file_arguments, folder=show(target))
+    facts = PlanFacts(kind, "", "from_backup", arguments, folder=show(target))
+    if not is_restore:
+        facts.comparison = "from_copy"
+        facts.arguments = arguments | {"source_prefix": show(prefix), "spared": []}
     facts.form_url = page_url(request.cluster, f"{kind}_keys", **fields)
     keys_text = show(prefix) or "all keys"
     origin = request.cluster
@@ -245,7 +242,7 @@ def _preview_copy(
             facts.arguments = arguments | {"revision": number}
             return open_preview(request, facts)
         if deletes and is_same_cluster and prefix != target and prefix.startswith(target):
-            facts.arguments["keeps_source"] = True
+            facts.arguments["spared"] = [show(prefix)]
             facts.notes.append(f"The source {show(prefix)} is inside the target, and is kept.")
         keys, source_text = _keys_from_cluster(
             reader, prefix, number, is_same_cluster=is_same_cluster
@@ -261,8 +258,7 @@ def _preview_copy(
     destination = "" if is_restore else f"to {show(target) or request.cluster.name}"
     facts.title = " ".join(filter(None, [kind.label, keys_text, source_text, destination]))
     note(request, "compare keys", facts.title, cluster=origin)
-    copies = (replace(key, key=renamed(key.key, prefix, target)) for key in keys)
-    return open_preview(request, facts, (encode_entry(key, "ndjson") for key in copies))
+    return open_preview(request, facts, (encode_entry(key, "ndjson") for key in keys))
 
 
 def _keys_from_cluster(

@@ -60,6 +60,18 @@ ASSIGNMENT = re.compile(r"""[\w.-]++(?: ++= |=["'])""")
 YAML_START = "# Start of Keydeck export"
 YAML_END = "# End of Keydeck export"
 YAML_MARK = re.compile(f"[\r\n]({YAML_START}|{YAML_END})".encode())
+NDJSON_END_ADVICE = """remove "more" from the last entry, as with sed '$s/, "more": true//'"""
+NAMES_LENGTH_MAX = 32 * 2**20
+"""The limit on the total length of the names that one mapping is split into. Each name repeats
+those of its parents, so a small file with one long name could otherwise fill the memory."""
+YES_OR_NO = (
+    "yes, no, on and off are stored as text, which programs such as Traefik don't accept as "
+    "booleans. Write true or false, or quote the text"
+)
+TEMPLATE = (
+    "a template with {{ is stored as it is. Traefik expands templates only in its files, and not "
+    "in keys, so write the resulting text"
+)
 
 
 class KeyValue(Protocol):
@@ -82,15 +94,21 @@ class KeyValue(Protocol):
 @dataclass(frozen=True, slots=True)
 class KeyFileEntry:
     """One key to import. `lost_line_end` says that the value is a file without its line end.
-    `is_yes_or_no` says that it is an unquoted word that only YAML 1.1 reads as a boolean.
-    `is_exported` says that the entry is from an export or etcdctl, and so has a full name."""
+    `is_listed` says that the key is from a list of entries, and `is_exported` that this list is
+    from an export or etcdctl. `doubt` says why a program may misread the value. `is_renamed` says
+    that the key has another name in the file."""
 
     key: bytes
     value: bytes
     lease: int = 0
     lost_line_end: bool = False
-    is_yes_or_no: bool = False
+    is_listed: bool = False
     is_exported: bool = False
+    doubt: str = ""
+    is_renamed: bool = False
+
+
+Item = KeyFileEntry | Split
 
 
 def format_of_file(name: str) -> str:
@@ -191,18 +209,17 @@ def read_entries(
     return (item for item in items if isinstance(item, KeyFileEntry))
 
 
-def read_items(
-    stream: IO[bytes], kind: str, *, must_be_complete: bool = False
-) -> Iterator[KeyFileEntry | Split]:
+def read_items(stream: IO[bytes], kind: str, *, must_be_complete: bool = False) -> Iterator[Item]:
     """Yield the entries of a file, and the places where a mapping was split into entries.
 
     `kind` is one of FORMATS. Raises `KeyFileError` if the file is malformed, repeats a key, or
-    comes from a failed or cut-off YAML export. With `must_be_complete`, it is also raised if the
+    comes from a failed or cut-off export. With `must_be_complete`, it is also raised if the
     file says that it omits keys.
 
     NDJSON and YAML lists are read one entry at a time, and the other forms as a whole."""
     seen: set[bytes] = set()
     has_more = False
+    first_revisions = None  # those of the previous line, if it begins an export
     marks = _MarkReader(stream)
     for place, node in _entry_nodes(yaml_parts(marks) if kind == "yaml" else json_parts(stream)):
         if isinstance(node, Split):
@@ -215,26 +232,35 @@ def read_items(
                     f"other keys can't be deleted, because the file is partial: {fields['partial']}"
                 )
             continue
-        if fields.pop("first", False) is True and has_more and must_be_complete:
+        is_first = fields.pop("first", False) is True
+        # People add a key by copying a line, and a copy of the first line has its revisions.
+        revisions = [fields.get(name) for name in INFORMATIONAL_FIELDS]
+        if is_first and has_more and revisions != first_revisions:
             raise KeyFileError(
                 f"{place}: an export begins here, but the one before it ends early. Export the "
-                'keys again. If you have only reordered the lines, remove "first" from this line'
+                'keys again. If you have only copied or moved this line, remove "first" from it'
             )
+        first_revisions = revisions if is_first else None
         has_more = fields.pop("more", False) is True
-        entry = _parse_entry(fields, place, is_exported=marks.has_start or "mod_revision" in fields)
+        is_listed = not isinstance(node, _SplitPairs)
+        is_exported = is_listed and (marks.has_start or "mod_revision" in fields)
+        entry = _parse_entry(fields, place, is_listed=is_listed, is_exported=is_exported)
         digest = key_digest(entry.key)
         if digest in seen:
             name = entry.key[:200].decode(errors="backslashreplace")
             raise KeyFileError(f"{place}: duplicate key {name!r}")
         seen.add(digest)
         yield entry
-    # YAML that was cut off is always refused, because its last value may look complete.
-    if marks.lacks_end or (must_be_complete and has_more):
-        remedy = 'remove "more" from its last entry' if has_more else f'add the line "{YAML_END}"'
+    if marks.lacks_end or has_more:
+        remedy = NDJSON_END_ADVICE if has_more else f'add the line "{YAML_END}"'
         raise KeyFileError(
             "the export ends early. Export the keys again. "
-            f"If you have removed the file's end on purpose, {remedy}"
+            f"To import only these keys on purpose, {remedy}"
         )
+
+
+class _SplitPairs(tuple[tuple[str, Any], ...]):
+    """The fields of an entry that was split from a mapping."""
 
 
 class _MarkReader:
@@ -320,13 +346,20 @@ def _mapping_entries(mapping: Pairs) -> Iterator[tuple[str, Any]]:
     for name, _ in mapping:
         if isinstance(name, Unquoted) and ASSIGNMENT.match(name):
             raise KeyFileError(f"line {name.line}: this isn't YAML. {CONVERSION_ADVICE}")
+    names_length = 0
     try:
         for item in flattened(mapping):
+            names_length += len(item.key if isinstance(item, Split) else item[0])
+            if names_length > NAMES_LENGTH_MAX:
+                raise KeyFileError(
+                    f"the names of the mapping's keys exceed {NAMES_LENGTH_MAX >> 20} MiB in all. "
+                    "Shorten the names, or divide the file"
+                )
             if isinstance(item, Split):
                 yield "", item
             else:
                 key, value = item
-                yield f"at {key[:200]!r}", (("key", key), ("value", value))
+                yield f"at {key[:200]!r}", _SplitPairs((("key", key), ("value", value)))
     except RecursionError:
         raise KeyFileError("the mapping is nested too deeply") from None
 
@@ -366,7 +399,9 @@ def _entry_fields(node: Any, place: str) -> dict[str, Any]:
     return fields
 
 
-def _parse_entry(fields: dict[str, Any], place: str, *, is_exported: bool) -> KeyFileEntry:
+def _parse_entry(
+    fields: dict[str, Any], place: str, *, is_listed: bool, is_exported: bool
+) -> KeyFileEntry:
     if "error" in fields:
         raise KeyFileError(f"{place}: {fields['error']}")
     unknown = fields.keys() - FIELDS - INFORMATIONAL_FIELDS
@@ -383,8 +418,12 @@ def _parse_entry(fields: dict[str, Any], place: str, *, is_exported: bool) -> Ke
     value = _parse_bytes(fields, "value", place)
     lease = _parse_lease(fields.get("lease", ""), place)
     text = fields.get("value")
-    is_yes_or_no = isinstance(text, Unquoted) and text.lower() in ("yes", "no", "on", "off")
-    return KeyFileEntry(key, value, lease, is_yes_or_no=is_yes_or_no, is_exported=is_exported)
+    doubt = TEMPLATE if not is_listed and b"{{" in value else ""
+    if isinstance(text, Unquoted) and text.lower() in ("yes", "no", "on", "off"):
+        doubt = YES_OR_NO
+    return KeyFileEntry(
+        key, value, lease, is_listed=is_listed, is_exported=is_exported, doubt=doubt
+    )
 
 
 def _is_from_etcdctl(fields: dict[str, Any]) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 import yaml
 
 from kvserver.admin.imports.key_syntax import NO_BREAK_SPACE, JsonNumber, KeyFileError, Unquoted
+from kvserver.admin.values.value_check import is_json
 
 Pairs = tuple[tuple[str, Any], ...]
 JSON_LITERAL = re.compile(r"true|false|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
@@ -30,10 +31,12 @@ YAML_RESOLVER: Any = yaml.SafeLoader("")
 @dataclass(frozen=True, slots=True)
 class Split:
     """A mapping or a list whose items become the keys below `key`. The key of the whole file is
-    empty. `length` is the number of items in a list, and None for a mapping."""
+    empty. `length` is the number of items in a list, and None for a mapping. `has_settings` says
+    that one of its own items is a plain value, which isn't a JSON document."""
 
     key: bytes
     length: int | None = None
+    has_settings: bool = False
 
 
 def item_digits(length: int) -> int:
@@ -47,11 +50,19 @@ def _item_names(length: int) -> list[str]:
     return [str(number).zfill(digits) for number in range(length)]
 
 
+def _is_setting(node: Any) -> bool:
+    if isinstance(node, str):
+        return not is_json(node.encode(errors="surrogatepass"))
+    return isinstance(node, bool)
+
+
 def flattened(node: Pairs | list[Any], folder: str = "") -> Iterator[tuple[str, Any] | Split]:
     """Yield (key, value) for each value in a mapping or list, and a `Split` for each mapping and
     list. Raises `KeyFileError` if something has no value that could be stored."""
     is_list = isinstance(node, list)
-    yield Split(folder.encode(errors="surrogatepass"), len(node) if is_list else None)
+    values = node if is_list else (item for _, item in node)
+    has_settings = any(map(_is_setting, values))
+    yield Split(folder.encode(errors="surrogatepass"), len(node) if is_list else None, has_settings)
     names: set[str] = set()
     for name, item in zip(_item_names(len(node)), node, strict=True) if is_list else node:
         key = f"{folder.removesuffix('/')}/{name.removeprefix('/')}" if folder else name
@@ -61,7 +72,10 @@ def flattened(node: Pairs | list[Any], folder: str = "") -> Iterator[tuple[str, 
         if not key:
             raise KeyFileError("a key must not be empty")
         if item is None:
-            raise KeyFileError(f'the key {key[:200]!r} has no value; write "" for an empty value')
+            raise KeyFileError(
+                f"the key {key[:200]!r} has no value. If it is an empty section, as in a file for "
+                'Traefik, remove its line. If your program expects an empty value, write ""'
+            )
         if item == ():
             raise KeyFileError(
                 f"the key {key[:200]!r} is an empty mapping, which can't be split into keys. Write "

@@ -311,3 +311,15 @@ def test_line_or_document_above_the_size_limit_is_refused(monkeypatch, data) -> 
     monkeypatch.setattr(key_syntax, "LINE_CHARACTERS_MAX", 1000)
     with pytest.raises(KeyFileError, match="longer than 1000"):
         read(data)
+
+
+def test_long_name_that_many_keys_repeat_is_refused() -> None:
+    data = json.dumps({"a": "1", "k" * 100_000: [[]] * 4000}).encode()
+    with pytest.raises(KeyFileError, match="Shorten the names"):
+        read(data)
+
+
+@pytest.mark.integration
+def test_deep_mapping_and_one_long_name_are_read() -> None:
+    assert read(b'{"level":' * 900 + b"1" + b"}" * 900) == {"/".join(["level"] * 900): "1"}
+    assert len(read(json.dumps({"k" * 100_000: [1, 2]}).encode())) == 2

@@ -238,6 +238,8 @@ def test_job_reports_the_keys_that_it_has_written(
         fields["file"] = io.BytesIO(fields["file"])
     url = reverse(name, args=["local"])
     preview = admin.post(url, fields | {"source": "cluster:local"}, follow=True)
+    if name == "copy_keys":  # it deletes all keys of the target
+        preview = previews.press(admin, preview, "Accept")
     if case == "limited":
         connect_as("carl")
     elif case == "concurrent":

@@ -33,7 +33,7 @@ OTHER_FORMATS = ("[a]\nb = 1\n", 'a = "b: c"', "// a\n{}", "a:\n\tb: 1", "<a/>",
 def read(data: bytes, kind: str, scope: ImportScope | None = None) -> Keys:
     scope = scope or ImportScope()
     items = key_files.read_items(io.BytesIO(data), kind, must_be_complete=bool(scope.pruned))
-    return {entry.key: entry.value for entry in scope.placed(items)}
+    return {entry.key: entry.value for entry in scope.placed(items, "", lambda _: False)}
 
 
 def any_keys(choose: Choices) -> Keys:
@@ -149,7 +149,8 @@ def read_directory(choose: Choices, directory: Path, scope: ImportScope) -> None
             else:
                 path.write_bytes(choose.blob())
     if directory.is_dir():
-        list(scope.placed(Directory(directory, scope, 10_000, choose.one_in(2)).entries()))
+        entries = Directory(directory, scope, 10_000, choose.one_in(2)).entries()
+        list(scope.placed(entries, "", lambda _: False))
 
 
 async def run(choose: Choices, directory: Path) -> None:
@@ -157,7 +158,8 @@ async def run(choose: Choices, directory: Path) -> None:
         kind = choose.one_of(FORMATS)
         data = odd_file(choose, checked_file(choose, kind))
         prefix, pruned, stripped = (choose.one_of((b"", b"", b"a", b"/a/")) for _ in range(3))
-        scope = ImportScope(prefix, pruned, stripped, [b"a/b"] * choose.below(2))
+        excluded = [b"a/b"] * choose.below(2)
+        scope = ImportScope(prefix, [pruned] if pruned else [], stripped, excluded)
         with suppress(KeyFileError):
             if choose.one_in(12):
                 read_directory(choose, directory / str(step), scope)

@@ -146,3 +146,19 @@ def test_import_ignores_permissions_while_authentication_is_off(
     with server.client() as client:
         client.enable_auth()
     assert "1 key stored" in result.out
+
+
+def test_team_prunes_its_folders_without_reading_their_parent(shop: Run, root: Client) -> None:
+    for folder in ("/web/routers/shop/", "/web/services/shop/"):
+        root.grant_permission("shop", "readwrite", folder, prefix=True)
+        root.put(f"{folder}a", "1")
+        root.put(f"{folder}old", "1")
+    root.put("/web/routers/billing/a", "1")
+    data = b'{"routers": {"shop": {"a": 1}}, "services": {"shop": {"a": 1}}}'
+    pruned = ("--prune=/web/routers/shop/", "--prune=/web/services/shop/")
+    assert "2 deleted" in shop("import", "--prefix=/web/", *pruned, "--yes", stdin=data).out
+    assert [kv.key.decode() for kv in root.iterate("/web/")] == [
+        "/web/routers/billing/a",
+        "/web/routers/shop/a",
+        "/web/services/shop/a",
+    ]

@@ -8,24 +8,20 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, islice
 from pathlib import Path
 
 import click
 
 from kvserver.admin.batches import Change, Leased, request_bytes, transactions
-from kvserver.admin.imports.key_files import (
-    FORMATS,
-    KeyFileEntry,
-    KeyFileError,
-    format_of_file,
-    read_items,
-)
-from kvserver.admin.imports.scope import ImportScope, syntax_warning
-from kvserver.admin.imports.split_check import ClusterKeys, SurplusItems, check_splits
+from kvserver.admin.imports.cluster_keys import ClusterKeys
+from kvserver.admin.imports.key_files import FORMATS, Item, format_of_file, read_items
+from kvserver.admin.imports.naming import as_folder
+from kvserver.admin.imports.plan import Missing, Row, Verdict, plan_import, syntax_warning
+from kvserver.admin.imports.scope import ImportScope
 from kvserver.client import Denied, Get
 from kvserver.client.key_ranges import KeyRange
 from kvserver.limits import REQUEST_BYTES_MAX
+from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
     CommandFailed,
@@ -57,8 +53,6 @@ from kvserver.tools.kvctl.ranges import (
     restoring_changes,
 )
 
-KEYS_PER_READ = 100
-"""How many keys of an imported file are compared with the cluster in one request."""
 SIGNS = {"create": "+", "change": "~", "delete": "-"}
 
 
@@ -100,8 +94,7 @@ def _only_once(_: click.Context, option: click.Parameter, values: Sequence[str])
     "--prune",
     metavar="PREFIX",
     multiple=True,
-    callback=_only_once,
-    help="delete the other keys under this prefix, except keys with a lease",
+    help="delete the other keys under this prefix, except keys with a lease; repeatable",
 )
 @click.option(
     "--exclude",
@@ -120,8 +113,8 @@ def _only_once(_: click.Context, option: click.Parameter, values: Sequence[str])
 @Switch.option("--diff", help="show how the values change, with secrets masked")
 @SHOW_SECRETS_OPTION
 @apply_options(
-    "the exact number of keys that --prune deletes; required if they are more than half of the "
-    "keys under the prefix, or outside the folder of the file's keys"
+    "the exact number of keys that --prune deletes, to confirm an import that looks like a "
+    "mistake, such as one that deletes more than half of a folder"
 )
 def import_keys(
     settings: CtlSettings,
@@ -129,7 +122,7 @@ def import_keys(
     file_format: str | None,
     prefix: str | None,
     strip_prefix: str | None,
-    prune: str | None,
+    prune: tuple[str, ...],
     exclude: tuple[str, ...],
     final_newline: str | None,
     leased: Leased,
@@ -139,53 +132,41 @@ def import_keys(
     apply: ApplyOptions,
 ) -> None:
     names = list(dict.fromkeys(arguments)) or [STANDARD_INPUT]
-    apply.check(reads_standard_input=STANDARD_INPUT in names, prunes=prune is not None)
+    apply.check(reads_standard_input=STANDARD_INPUT in names, prunes=bool(prune or exclude))
     if only_new and prune:
         bad_arguments("--only-new changes no existing key, so it can't be combined with --prune")
-    scope = _scope_of(prefix, prune, strip_prefix, exclude)
+    scope = _scope_of(prefix, prune, strip_prefix, exclude, only_new=only_new)
     bytes_max = settings.max_request_bytes or REQUEST_BYTES_MAX
     connection = Connection(settings)
-    comparison = _Comparison(connection)
-    entries = chain.from_iterable(
-        _entries_of(name, file_format, scope, bytes_max, keeps_line_ends=final_newline == "keep")
+    keeps_line_ends = final_newline == "keep"
+    sources = (
+        (source_name(name), _items_of(name, file_format, scope, bytes_max, keeps_line_ends))
         for name in names
     )
-    changes = restoring_changes(
-        connection, comparison.differing(entries, only_new=only_new), leased
-    )
-    with input_errors(names[0] if len(names) == 1 else ""):
-        comparison.check_splits(scope, only_new=only_new, checks_drift=apply.exit_code)
-        scope.check_keys()
-        if not final_newline:
-            comparison.check_line_ends()
-    if prune:
-        changes += comparison.deletions(scope)
     with input_errors():
-        loses_values = any(change.kind != "create" for change in changes)
-        warnings = scope.check_exclusions(
-            comparison.cluster_keys().exists, loses_values=loses_values
-        )
+        plan = _Plan(plan_import(sources, scope, _cluster_keys(connection), apply.expect_deletions))
+    if not final_newline:
+        plan.check_line_ends()
+    changes = restoring_changes(connection, plan.writes, leased) + plan.deletions
     _require_fitting(changes, bytes_max)
 
     is_listed = names != [STANDARD_INPUT] or apply.dry_run or diff or bool(prune)
-    write_lines(
-        _preview(
-            changes,
-            comparison.old_values,
-            is_listed=is_listed,
-            has_diff=diff,
-            show_secrets=show_secrets,
-        )
+    lines = _preview(
+        changes, plan.old_values, is_listed=is_listed, has_diff=diff, show_secrets=show_secrets
     )
-    for warning in scope.value_warnings() + warnings:
+    write_lines(lines)
+    for warning in plan.verdict.warnings:
         _warn(warning)
     counts = Counter(change.kind for change in changes)
     deleted = f", {counts['delete']} deleted" if prune else ""
     excluded = f", {scope.excluded_count} excluded" if scope.excluded_count else ""
     print(f"{counts['create']} new, {counts['change']} changed{deleted}{excluded}")
-    apply.check_drift(*names, differs=bool(changes) or comparison.has_other_drift)
-    with input_errors():
-        scope.check_deletions(apply.expect_deletions, "--expect-deletions")
+    problems = _problems(plan.verdict, counts["delete"])
+    if apply.exit_code:
+        write_lines(f"! {line}" for line in problems)
+    apply.check_drift(*names, differs=bool(changes or problems) or plan.has_gained_lease)
+    if problems:
+        raise CommandFailed("\n".join([*problems, "Nothing was changed"]), EXIT_BAD_INPUT)
     if not apply.dry_run:
         require_writable(connection, changes)
     elif problem := missing_permission(connection, changes):
@@ -197,11 +178,17 @@ def import_keys(
 
 
 def _scope_of(
-    prefix: str | None, prune: str | None, stripped: str | None, excluded: Sequence[str]
+    prefix: str | None,
+    pruned: Sequence[str],
+    stripped: str | None,
+    excluded: Sequence[str],
+    *,
+    only_new: bool,
 ) -> ImportScope:
     # A script with an unset variable passes "", the next option, or a prefix such as /config//.
-    given = [("--prefix", prefix), ("--prune", prune), ("--strip-prefix", stripped)]
-    for option, value in [*given, *(("--exclude", one) for one in excluded)]:
+    given = [("--prefix", prefix), ("--strip-prefix", stripped)]
+    given += [("--prune", one) for one in pruned] + [("--exclude", one) for one in excluded]
+    for option, value in given:
         if value == "":
             bad_arguments(f"{option} can't be empty")
         if value and value.startswith("-"):
@@ -209,106 +196,99 @@ def _scope_of(
         if value and option in ("--prefix", "--exclude") and re.search("(?<!:)//", value):
             bad_arguments(f"{option} {value} has an empty folder name; check for an unset variable")
     scope = ImportScope(
-        os.fsencode(prefix or ""),
-        os.fsencode(prune or ""),
-        os.fsencode(stripped or ""),
-        list(map(os.fsencode, excluded)),
+        _folder(prefix),
+        list(map(_folder, pruned)),
+        _folder(stripped),
+        list(map(_folder, excluded)),
+        only_new=only_new,
     )
-    if scope.has_different_prefixes:
-        bad_arguments(f"--prune {prune} must be the same as --prefix {prefix}")
-    if stray := scope.stray_exclusion:
-        if stray == (scope.prefix or scope.pruned):
-            bad_arguments(f"--exclude {one_line(stray)} would exclude the whole import")
-        bad_arguments(
-            f"--exclude {one_line(stray)} must be inside {prefix or prune}; give the full name "
-            "that the keys have in the cluster"
-        )
+    if contradiction := scope.contradiction:
+        bad_arguments(one_line(contradiction))
     return scope
 
 
-def _entries_of(
-    name: str, file_format: str | None, scope: ImportScope, bytes_max: int, *, keeps_line_ends: bool
-) -> Iterator[KeyFileEntry]:
+def _folder(text: str | None) -> bytes:
+    return as_folder(os.fsencode(text or ""))
+
+
+def _items_of(
+    name: str, file_format: str | None, scope: ImportScope, bytes_max: int, keeps_line_ends: bool
+) -> Iterator[Item]:
     if name != STANDARD_INPUT and os.path.isdir(name):
-        directory = Directory(Path(name).resolve(), scope, bytes_max, keeps_line_ends)
         with input_errors(name):
-            yield from scope.placed(directory.entries(), name)
+            yield from Directory(Path(name).resolve(), scope, bytes_max, keeps_line_ends).entries()
         return
     with opened(name) as file:
         kind = file_format or format_of_file(name)
-        items = read_items(file, kind, must_be_complete=bool(scope.pruned))
-        yield from scope.placed(items, source_name(name))
+        yield from read_items(file, kind, must_be_complete=bool(scope.pruned))
 
 
-class _Comparison:
-    """Compares a file with the cluster. `old_values` has the current value of each key that would
-    be changed or deleted. `has_other_drift` says that the cluster differs in a way that the import
-    wouldn't change: a key has a lease only in the cluster, or a list has surplus items."""
+def _cluster_keys(connection: Connection) -> ClusterKeys[KeyValue]:
+    def names(ranges: Sequence[KeyRange], limit: int) -> Iterator[bytes]:
+        gets = [Get(keys.start, keys.end, limit, keys_only=True) for keys in ranges]
+        return (kv.key for kvs in read_all(connection, gets) for kv in kvs)
 
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
+    return ClusterKeys(partial(read_keys, connection), names, partial(all_keys, connection), Denied)
+
+
+class _Plan:
+    """Collects the differences between the files and the cluster, and prints a warning for each key
+    that now has another lease. `writes` are the items for `restoring_changes`. `old_values` has the
+    current value of each key that would be changed or deleted."""
+
+    verdict: Verdict
+
+    def __init__(self, steps: Iterable[Row[KeyValue] | Missing[KeyValue] | Verdict]) -> None:
+        self.writes: list[tuple[bytes, bytes, int, int]] = []
+        self.deletions: list[Change] = []
         self.old_values: dict[bytes, bytes] = {}
-        self.has_other_drift = False
+        self.has_gained_lease = False
         self._losing_line_end: list[bytes] = []
+        for step in steps:
+            if isinstance(step, Verdict):
+                self.verdict = step
+            elif isinstance(step, Row):
+                self._add(step)
+            elif not step.current.lease:
+                self.old_values[step.current.key] = step.current.value
+                self.deletions.append(Change(step.current.key, step.current.mod_revision, None))
 
-    def differing(
-        self, entries: Iterable[KeyFileEntry], *, only_new: bool
-    ) -> Iterator[tuple[bytes, bytes, int, int]]:
-        """Yield (key, value, lease, current mod_revision) for each entry whose key is missing in
-        the cluster or has another value. Print a warning for each key that now has a different
-        lease. With `only_new`, existing keys are skipped."""
-        entries = iter(entries)
-        while group := list(islice(entries, KEYS_PER_READ)):
-            found = read_keys(self.connection, (entry.key for entry in group))
-            for entry, current in zip(group, found, strict=True):
-                if current is None:
-                    yield entry.key, entry.value, entry.lease, 0
-                    continue
-                if only_new:
-                    continue
-                if current.lease not in (0, entry.lease):
-                    self.has_other_drift |= not entry.lease
-                    result = "" if entry.lease else ", and is deleted when the lease ends"
-                    print(f"! {one_line(entry.key)} now has the lease {current.lease:x}{result}")
-                if current.value != entry.value:
-                    if entry.lost_line_end and without_line_end(current.value) == entry.value:
-                        self._losing_line_end.append(entry.key)
-                    self.old_values[entry.key] = current.value
-                    yield entry.key, entry.value, entry.lease, current.mod_revision
-
-    def check_splits(self, scope: ImportScope, *, only_new: bool, checks_drift: bool) -> None:
-        """Raise `KeyFileError` if the files' mappings and lists can't be split into keys."""
-        try:
-            check_splits(scope, self.cluster_keys(), "--prune", only_new=only_new)
-        except SurplusItems as error:
-            if not checks_drift:
-                raise
-            self.has_other_drift = True
-            _warn(str(error))
+    def _add(self, row: Row[KeyValue]) -> None:
+        entry = row.entry
+        current = row.current
+        if current is None:
+            self.writes.append((entry.key, entry.value, entry.lease, 0))
+            return
+        if current.lease not in (0, entry.lease):
+            self.has_gained_lease |= not entry.lease
+            result = "" if entry.lease else ", and is deleted when the lease ends"
+            print(f"! {one_line(entry.key)} now has the lease {current.lease:x}{result}")
+        if current.value != entry.value:
+            if entry.lost_line_end and without_line_end(current.value) == entry.value:
+                self._losing_line_end.append(entry.key)
+            self.old_values[entry.key] = current.value
+            self.writes.append((entry.key, entry.value, entry.lease, current.mod_revision))
 
     def check_line_ends(self) -> None:
-        """Raise `KeyFileError` if a value would lose its line end, and not change otherwise. A
+        """Raise `CommandFailed` if a value would lose its line end, and not change otherwise. A
         program may depend on that line end, for example in a password."""
         if keys := self._losing_line_end:
             others = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
-            raise KeyFileError(
+            raise CommandFailed(
                 f"the import would only remove the final newline from {one_line(keys[0])}{others}. "
                 "Nothing was changed. Add --final-newline keep to store files of one line as they "
-                "are, or --final-newline strip to remove their newlines"
+                "are, or --final-newline strip to remove their newlines",
+                EXIT_BAD_INPUT,
             )
 
-    def cluster_keys(self) -> ClusterKeys:
-        def names(ranges: Sequence[KeyRange]) -> Iterator[bytes]:
-            gets = [Get(keys.start, keys.end, keys_only=True) for keys in ranges]
-            return (kv.key for kvs in read_all(self.connection, gets) for kv in kvs)
 
-        return ClusterKeys(partial(read_keys, self.connection), names, Denied)
-
-    def deletions(self, scope: ImportScope) -> Iterator[Change]:
-        # Read the values too, because etcd omits the leases otherwise (spec/kv.md R11).
-        for kv in scope.deleted(all_keys(self.connection, scope.pruned)):
-            self.old_values[kv.key] = kv.value
-            yield Change(kv.key, kv.mod_revision, None)
+def _problems(verdict: Verdict, deletions: int) -> list[str]:
+    """Return the lines that say why the import can't be applied, and how to go on."""
+    lines = verdict.refusals or verdict.objections
+    if lines and not verdict.refusals:
+        advice = "Check the file and the options. If the changes are right, confirm them with"
+        lines = [*lines, f"{advice} --expect-deletions {deletions}"]
+    return [one_line(line.encode()) for line in lines]
 
 
 def _preview(
@@ -364,7 +344,8 @@ def _is_confirmed(apply: ApplyOptions, changes: Sequence[Change], deletions: int
 
 def _how_to_finish(apply: ApplyOptions, names: Sequence[str], rest: Sequence[Change]) -> str:
     deletions = sum(change.kind == "delete" for change in rest)
-    command = repeated_command(expect_deletions=deletions if apply.expect_deletions else None)
+    is_stated = apply.expect_deletions is not None
+    command = repeated_command(expect_deletions=deletions if is_stated else None)
     same_input = " with the same input" if STANDARD_INPUT in names else ""
     return f"To finish the import, run this command{same_input}:\n  {command}"
 

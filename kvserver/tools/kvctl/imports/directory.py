@@ -44,7 +44,7 @@ class Directory:
         for path in paths:
             name = folder / path.name
             if path.name.startswith("."):
-                self.scope.keep(os.fsencode(name))
+                self.scope.add_hidden(os.fsencode(name))
             elif self._is_excluded(os.fsencode(name)):
                 below = () if path.is_symlink() else path.rglob("*")
                 self.scope.excluded_count += sum(map(Path.is_file, [path, *below]))
@@ -59,8 +59,8 @@ class Directory:
                 raise KeyFileError(f"{name} is neither a file nor a directory")
 
     def _is_excluded(self, name: bytes) -> bool:
-        scope = self.scope
-        return name.startswith(scope.stripped) and scope.is_excluded(scope.key_of(name))
+        naming = self.scope.naming
+        return naming.covers(name) and self.scope.is_excluded(naming.key_of(name))
 
     def _is_own_file(self, link: Path) -> bool:
         return link.is_file() and link.resolve().is_relative_to(self.root)

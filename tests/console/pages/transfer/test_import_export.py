@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from base64 import b64encode
 
 import pytest
@@ -25,6 +26,7 @@ from tests.console.support.previews import (
     apply,
     ask,
     effect,
+    fields_of,
     follow,
     listed,
     press,
@@ -174,12 +176,9 @@ def test_no_keys_are_deleted_for_a_cut_export_or_an_unrelated_file(
         cut = data[: data.rindex(b"\n", 0, data.index(prefix + missing)) + 1]
         assert "ends early" in plain(import_with(as_editor, cut, f"a.{kind}", **fields).text)
     unrelated = import_with(as_editor, b'{"message": "404"}', **fields)
-    assert (effect(unrelated), fact(unrelated, "unusual-selected")) == (
-        "Create 1 key",
-        "Left alone.",
-    )
-    assert effect(press(as_editor, unrelated, "Select all")) == "Create 1 key"
-    apply(as_editor, press(as_editor, unrelated, "Include"))
+    assert "4 of 4 keys" in text_of(unrelated, "[data-state=unusual]")
+    assert effect(press(as_editor, unrelated, "Select all")) == "No key is selected"
+    apply(as_editor, press(as_editor, unrelated, "Accept"))
     assert values(prefix) == {b"message": b"404"}
 
 
@@ -286,15 +285,70 @@ def test_large_import_leads_back_to_its_form(as_editor, prefix, monkeypatch, dat
     assert (shown["prefix"], shown["deletes"]) == (show(prefix), "on")
 
 
-def test_export_with_swapped_lines_is_imported_by_following_the_error(
-    as_editor, put, prefix
+OLD_ROUTES = b"routes: [{path: /health, public: 'true', timeout: 1s}, {path: /admin, timeout: 3s}]"
+
+
+def tick(browser, page, prefix: bytes, *names: str):
+    """Select exactly the rows with these names, and apply the preview."""
+    numbers = dict(zip(listed(page, prefix), fields_of(page)["listed"], strict=True))
+    page = press(browser, page, ticked=[numbers[name] for name in names])
+    return apply(browser, page)
+
+
+def test_objection_holds_back_all_rows_until_it_is_answered(as_editor, prefix) -> None:
+    fields = {"prefix": show(prefix), "deletes": "on"}
+    apply(as_editor, import_with(as_editor, OLD_ROUTES, "a.yaml", **fields))
+    before = values(prefix)
+    page = import_with(as_editor, b"routes: [{path: /admin}]\nother: 1", "a.yaml", **fields)
+    assert effect(page) == "No key is selected"
+    for names in ([], ["other"], listed(page, prefix)):
+        refused = tick(as_editor, page, prefix, *names)
+        assert "click Accept" in text_of(refused, "#selection-error") and values(prefix) == before
+    apply(as_editor, press(as_editor, refused, "Accept"))
+    assert values(prefix) == {b"routes/0/path": b"/admin", b"other": b"1"}
+
+
+def test_selection_changes_a_list_as_a_whole_or_not_at_all(as_editor, store, prefix) -> None:
+    fields = {"prefix": show(prefix), "deletes": "on"}
+    apply(as_editor, import_with(as_editor, b'{"l": ["a", "b"], "x": 1, "y": 1}', **fields))
+    store.put(prefix + b"l/7", b"registered", store.grant_lease(3600))
+    before = values(prefix)
+    data = b'{"l": ["b"], "x": 2, "y": 2}'
+    page = import_with(as_editor, data, **fields)
+    for names in (["l/0", "x"], ["l/1"]):
+        refused = tick(as_editor, page, prefix, *names)
+        assert f"the list {show(prefix)}l/ " in text_of(refused, "#selection-error")
+    tick(as_editor, page, prefix, "x")
+    assert values(prefix) == before | {b"x": b"2"}
+    result = tick(as_editor, import_with(as_editor, data, **fields), prefix, "l/0", "l/1")
+    after = {b"l/0": b"b", b"l/7": b"registered", b"x": b"2", b"y": b"1"}
+    assert values(prefix) == after
+    assert tick(as_editor, follow(as_editor, result, "Undo"), prefix, "l/1").status_code == 422
+    assert values(prefix) == after
+
+
+@pytest.mark.parametrize("kind", key_files.FORMATS)
+def test_export_without_its_marks_replaces_its_own_folder(as_editor, put, prefix, kind) -> None:
+    put("prod/a prod/b")
+    data = re.sub(
+        rb'#.*|, "create_revision".*(?=})', b"", export(as_editor, prefix + b"prod/", kind)
+    )
+    put("prod/later")
+    page = import_with(as_editor, data, f"a.{kind}", prefix=show(prefix + b"prod/"), deletes="on")
+    assert (listed(page, prefix), effect(page)) == (["prod/later"], "Delete 1 key")
+    elsewhere = import_with(as_editor, data, f"a.{kind}", prefix=show(prefix + b"test/"))
+    assert "Prefix in the file" in problem(elsewhere)
+
+
+def test_key_in_another_folder_does_not_join_the_lease_of_its_source(
+    as_editor, store: Store, prefix
 ) -> None:
-    put("a b c")
-    first, second, last = export(as_editor, prefix, "ndjson").splitlines(keepends=True)
-    data, fields = second + first + last, {"prefix": show(prefix), "deletes": "on"}
-    assert 'remove "first" from this line' in problem(import_with(as_editor, data, **fields))
-    corrected = data.replace(b'"first": true, ', b"")
-    assert fact(import_with(as_editor, corrected, **fields), "same") == "3"
+    store.put(prefix + b"a/lock", b"held", store.grant_lease(3600))
+    data = export(as_editor, prefix + b"a/", "ndjson")
+    page = import_with(as_editor, data, stripped=show(prefix + b"a/"), prefix=show(prefix + b"b/"))
+    assert "permanent" in states(page)
+    apply(as_editor, press(as_editor, page, "Include"))
+    assert store.get(prefix + b"b/lock").lease == 0
 
 
 @pytest.mark.parametrize("params", [{"format": "xml"}, {"prefix": "\\"}, {"rev": "x"}])

@@ -35,7 +35,8 @@ WAYS = ("restore", "copy", "move", "delete")
 def removal(as_editor, put, prefix, way: str):
     """A function that previews, in one of the `WAYS`, the removal of all keys under `prod`."""
     if way == "copy":
-        put("source:same prod:same")  # an empty source is refused
+        # A copy that deletes more than half of the keys is held back.
+        put(" ".join(f"source:{number} prod:{number}" for number in range(4)))
     earlier = put("unrelated")
     fields = {
         "restore": {"prefix": prefix + b"prod", "revision": earlier, "deletes": "on"},
@@ -94,6 +95,7 @@ def test_only_selected_keys_are_written_across_pages_and_filters(
     page = ask(
         as_editor, "copy_keys", prefix=prefix + b"from/", target=prefix + b"to", deletes="on"
     )
+    page = press(as_editor, page, "Accept")
     assert effect(page) == "Create 2, change 1 and delete 2 keys"
     assert listed(page, prefix) == ["to/x", "to/y"]
     page = press(as_editor, page, "Next", ticked=fields_of(page)["ticked"][1:])

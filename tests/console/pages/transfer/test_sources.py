@@ -168,9 +168,15 @@ def test_copy_of_an_empty_folder_names_the_source_prefix(as_editor, put, prefix,
 def test_copy_to_a_parent_folder_does_not_delete_the_source(as_editor, put, prefix) -> None:
     put("sub/a other")
     page = ask(as_editor, "copy_keys", prefix=prefix + b"sub/", target=prefix, deletes="on")
-    assert "note" in states(page)
-    apply(as_editor, page)
+    assert "note" in states(page) and effect(page) == "No key is selected"
+    apply(as_editor, press(as_editor, page, "Accept"))
     assert set(values(prefix)) == {b"a", b"sub/a"}
+
+
+def test_copy_with_few_deletions_needs_no_confirmation(as_editor, put, prefix) -> None:
+    put("a/db/x a/db/y b/db/x b/db/y b/old")
+    page = ask(as_editor, "copy_keys", prefix=prefix + b"a/", target=prefix + b"b/", deletes="on")
+    assert effect(page) == "Delete 1 key"
 
 
 def test_copy_from_an_invalid_source_is_rejected(as_editor, put, prefix) -> None:

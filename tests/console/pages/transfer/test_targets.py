@@ -14,7 +14,17 @@ from tests.console.support.previews import apply, ask, follow, listed, problem, 
 
 pytestmark = pytest.mark.integration
 
-NAMES = [b"p2", b"p (old)", b"v1-", "größe".encode(), b"back\\slash", b"\xff", b"space "]
+NAMES = [
+    b"p2",
+    b"p (old)",
+    b"v1-",
+    b"Acme Inc.",
+    b"v1.",
+    "größe".encode(),
+    b"back\\slash",
+    b"\xff",
+    b"space ",
+]
 
 
 def preview(browser, way: str, source: bytes, target: str):
@@ -39,6 +49,18 @@ def test_keys_go_into_the_folder_whose_name_is_typed(as_editor, store, put, pref
         assert values(folder) == {b"/a": b"v"}, name
 
 
+@pytest.mark.parametrize("way", ["move", "copy", "export"])
+@pytest.mark.parametrize(
+    ("source", "target", "key"),
+    [(b"x.", b"y.", b"y.a"), (b"x/", b"y:", b"y:a"), (b"Acme Inc./", b"y", b"y/a")],
+)
+def test_other_separators_are_kept(as_editor, store, prefix, way, source, target, key) -> None:
+    store.put(prefix + source + b"a", b"v")
+    typed = prefix + source.removesuffix(b"/") if b" " in source else prefix + source
+    apply(as_editor, preview(as_editor, way, typed, show(prefix + target)))
+    assert values(prefix)[key] == b"v"
+
+
 def test_target_of_only_spaces_is_refused(as_editor, prefix) -> None:
     assert errors(ask(as_editor, "move_keys", prefix=prefix, target=" ")) == {"target"}
 
@@ -57,7 +79,7 @@ def test_only_a_file_whose_keys_have_the_prefix_is_refused_as_doubled(as_editor,
         return ask(as_editor, "import_keys", file=file, prefix=b"/app/")
 
     assert listed(import_mapping(b"app"), b"") == ["/app/app/port"]
-    assert "already begin with /app/" in problem(import_mapping(b"/app"))
+    assert "already a full name" in problem(import_mapping(b"/app"))
 
 
 @pytest.mark.parametrize("way", ["move", "copy"])

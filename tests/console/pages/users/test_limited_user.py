@@ -299,6 +299,7 @@ def test_import_with_a_read_only_key_is_refused_before_its_first_write(team, roo
 def test_import_of_a_mapping_checks_only_readable_keys_for_documents(team, root: Store) -> None:
     bea = team(*DEVELOPER)
     root.put(b"/s/dev/hosts", b"[]")
+    root.put(b"/s/dev/name", b"dev")
     assert "JSON document at /s/dev/hosts" in upload(bea, b'{"/s": {"dev": {"hosts": [1]}}}').text
     assert effect(apply(bea, upload(bea, b'{"/s": {"dev": {"ports": [1]}}}'))) == "Created 1 key"
 

@@ -71,18 +71,18 @@ def test_prune_deletes_in_the_same_transaction_and_keeps_leases_and_neighbors(cl
         ("--expect-deletions=1", ENTRY, "needs --prune"),
         ("--prefix=/app//", ENTRY, "empty folder name"),
         ("--prefix --dry-run", ENTRY, "got the option --dry-run"),
-        ("--prune=/app/a/ --prefix=/app/", ENTRY, "must be the same"),
+        ("--prune=/app/a/ --prefix=/app/", ENTRY, "no key under /app/a/"),
         ("--prune=/app", b'{"/app-eu/a": "x"}', "no key under /app/"),
         ("--prune=", ENTRY, "--prune can't be empty"),
         ("--prefix=", ENTRY, "--prefix can't be empty"),
-        ("--prune=/ --prefix=/app/", ENTRY, "must be the same"),
+        ("--prune=/ --prefix=/app/", ENTRY, "must be inside --prefix /app/"),
         ("--prune=/app/ --only-new", ENTRY, "can't be combined"),
         ("--prune=/app/", ENTRY + encode_error("gone", "ndjson"), "not complete"),
         ("--prune=/app/", encode_partial("limited", "ndjson") + ENTRY, "partial: limited"),
         ("--prefix=/app/", b'{"a": "x", "/a": "y"}', "duplicate key '/app/a'"),
         ("--exit-code", ENTRY, "needs --dry-run"),
         ("--prefix=/app/", b'{"a": 2, "z": "%b"}' % (b"v" * 1_600_000), "/app/z (1,600,000 bytes)"),
-        ("--prefix=/app", ENTRY, "already begin with /app/"),
+        ("--prefix=/app", b'{"/app/a": 5}', "already a full name"),
         ("--format=yaml", ENTRY * 2, "--format ndjson"),
         ("--prune=/app/ --dry-run --exit-code", b'{"/app/a": 1}', "the cluster differs"),
     ],
@@ -159,7 +159,7 @@ def test_yaml_in_latin_1_is_refused_with_its_line(client, kvctl) -> None:
 
 
 @pytest.mark.parametrize("kind", ["ndjson", "yaml"])
-def test_prune_refuses_an_export_that_ends_early(client, kvctl, done, kind: str) -> None:
+def test_export_that_ends_early_is_refused(client, kvctl, done, kind: str) -> None:
     data = done("export", "/app/", f"--format={kind}").encode()
     cut = data[: data.rindex(b"\n", 0, data.index(b"/app/old")) + 1]
     words = ("import", f"--format={kind}", "--yes")
@@ -168,7 +168,7 @@ def test_prune_refuses_an_export_that_ends_early(client, kvctl, done, kind: str)
     assert "ends early" in kvctl(*words, "--prune=/app/", stdin=cut + other).err
     assert kvctl(*words, "--prune=/app/", stdin=cut[:-3] + other).code
     done(*words, "--prune=/app/", stdin=data + other)
-    assert ("ends early" in kvctl(*words, stdin=cut).err) == (kind == "yaml")
+    assert "ends early" in kvctl(*words, stdin=cut).err
     done(*words, "--prune=/app/", stdin=data)
     assert contents(client) == BEFORE
 

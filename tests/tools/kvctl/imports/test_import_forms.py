@@ -302,13 +302,6 @@ def test_relative_exclusion_without_a_prefix_is_refused(client, kvctl) -> None:
     assert contents(client) == {"/app/password": "real", "/app/a": "1"}
 
 
-def test_exclusion_of_a_team_without_keys_is_a_warning(client, imported) -> None:
-    imported({"a": 1, "b": 1, "old": 1})
-    result = imported({"a": 2, "b": 1}, "--prune=/app/", "--exclude=/app/team")
-    assert "! the exclusion /app/team/ matches no key" in result.out
-    assert contents(client) == {"/app/a": "2", "/app/b": "1"}
-
-
 @pytest.mark.parametrize("options", [(), ("--prune=/app/",)])
 @pytest.mark.parametrize("key", ["/app/x,y", "/app/x,y/z"])
 def test_exclusion_that_matches_only_in_the_cluster_is_silent(client, imported, key, options):
@@ -349,7 +342,7 @@ def test_only_drift_has_the_status_1(client, imported, words: list[str], status:
     assert imported({"a": 1}, "--dry-run", "--exit-code", *words).code == status
 
 
-@pytest.mark.parametrize("option", ["--prefix", "--prune", "--strip-prefix"])
+@pytest.mark.parametrize("option", ["--prefix", "--strip-prefix"])
 def test_repeated_prefix_option_is_refused(client, kvctl, option: str) -> None:
     words = ("import", "--dry-run", "--exit-code", f"{option}=/y/")
     data = b'{"/y/a": 1, "/y/b": 1}' if option != "--prefix" else b'{"a": 1}'

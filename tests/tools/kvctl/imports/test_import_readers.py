@@ -252,6 +252,41 @@ def test_traefik_follows_an_import_that_shortens_a_list(
     assert get(traefik.websecure, "/shop/cart", is_tls=True) == (200, "/shop/cart")
 
 
+def test_traefik_accepts_the_remedies_for_an_empty_section_and_a_template(
+    server, start, imported, backend: str, tmp_path: Path
+) -> None:
+    valid = guide_file("routes.yaml").replace("http://127.0.0.1:8001", backend)
+    section = "     middlewares:\n"
+    text = valid.replace("/shop`", '/{{ print "shop" }}`') + section + "     #  old: {}\n"
+    expected = from_file(start, tmp_path / "routes.yaml", text).loaded()
+
+    assert "remove its line" in imported(text, "--prefix=traefik/").err
+    previewed = imported(text.replace(section, ""), "--prefix=traefik/", "--dry-run")
+    assert "write the resulting text" in previewed.out
+    assert "!" not in imported(valid, "--prefix=traefik/").out
+    assert from_keys(start, server).loaded() == expected
+
+
+def test_traefik_accepts_the_remedies_for_a_full_name_and_for_yes(
+    server, start, imported, tmp_path: Path
+) -> None:
+    text = "http: {middlewares: {safe: {headers: {frameDeny: yes}}}}"
+    expected = from_file(start, tmp_path / "routes.yaml", text.replace("yes", "true")).loaded()
+    nested = f"traefik: {{{text}}}"
+    assert "--strip-prefix" in imported(nested, "--prefix=traefik/").err
+    options = ("--prefix=traefik/", "--strip-prefix=traefik/")
+    assert "Write true or false" in imported(nested, *options, "--dry-run").out
+    assert imported(nested.replace("yes", "true"), *options).code == 0
+    assert from_keys(start, server).loaded() == expected
+
+
+def test_traefik_splits_an_item_at_a_comma_as_the_guide_says(server, start, imported) -> None:
+    http = {"middlewares": {"strip": {"stripPrefixRegex": {"regex": ["/a{2,3}"]}}}}
+    assert imported(json.dumps(http), "--prefix=traefik/http/").code == 0
+    loaded = from_keys(start, server).loaded()
+    assert loaded["middlewares/strip"]["stripPrefixRegex"]["regex"] == ["/a{2", "3}"]
+
+
 def test_traefik_keeps_the_order_of_long_lists(server, start, imported) -> None:
     paths = [f"/{number}" for number in range(101)]
     servers = [{"url": f"http://127.0.0.1:1/{number}"} for number in range(11)]
@@ -296,15 +331,17 @@ def test_traefik_serves_the_guides_file_with_the_guides_permission(
     assert not narrow.configuration()
 
 
-def test_coredns_answers_with_a_changed_record(server, start, imported, tmp_path: Path) -> None:
+def test_coredns_answers_with_changed_and_added_records(
+    server, start, imported, tmp_path: Path
+) -> None:
     port = free_port()
     (tmp_path / "Corefile").write_text(
         f"example.com:{port} {{\n bind 127.0.0.1\n etcd {{\n  endpoint {server.client_url}\n }}\n}}"
     )
 
-    def addresses() -> list[str]:
+    def addresses(host: str = "www") -> list[str]:
         with suppress(OSError, EOFError, dns.exception.Timeout):
-            question = dns.message.make_query("www.example.com", "A")
+            question = dns.message.make_query(f"{host}.example.com", "A")
             response = dns.query.tcp(question, "127.0.0.1", SECONDS_MAX, port)
             return [f"{record} {records.ttl}" for records in response.answer for record in records]
         return []
@@ -319,6 +356,15 @@ def test_coredns_answers_with_a_changed_record(server, start, imported, tmp_path
     assert addresses() == ["192.0.2.7 60"]
     assert imported(text.replace("192.0.2.7", "192.0.2.70")).code == 0
     assert addresses() == ["192.0.2.70 60"]
+
+    name = "/skydns/com/example/shop"
+    assert imported(f"- {{key: {name}/one, value: {{host: 192.0.2.1, ttl: 60}}}}").code == 0
+    refused = imported(f"{name}/two: {{host: 192.0.2.2, ttl: 60}}")
+    assert "list of entries" in refused.err and "JSON in quotes" in refused.err
+    assert addresses("shop") == ["192.0.2.1 60"]
+    assert imported(f"- {{key: {name}/two, value: {{host: 192.0.2.2, ttl: 60}}}}").code == 0
+    assert imported(f"""{name}/three: '{{"host": "192.0.2.3", "ttl": 60}}'""").code == 0
+    assert sorted(addresses("shop")) == [f"192.0.2.{number} 60" for number in (1, 2, 3)]
 
 
 def test_patroni_applies_a_changed_configuration(
