@@ -71,8 +71,6 @@ class Applier:
         self.is_quota_suspended = False
         """Whether the quota is ignored for now. `QuotaAlarm` sets this while the member replays old
         entries or reclaims space, because the backend's size may then be misleadingly large."""
-        self.excused_bytes = 0
-        """Space in the file that doesn't count against the quota. `QuotaReserve` sets this."""
         self._backend = store.backend
         self.is_near_quota = True
         self._on_compaction = on_compaction
@@ -153,8 +151,20 @@ class Applier:
         """Whether `cost` more bytes fit the backend quota; 0 bytes always do (spec/kv.md L4)."""
         if cost == 0 or self.quota_bytes < 0 or self.is_quota_suspended:
             return True
-        file_bytes = self._backend.size_bytes + self._backend.pending_bytes
-        return file_bytes - self.excused_bytes + cost < self.quota_bytes
+        return self.counted_bytes() + cost < self.quota_bytes
+
+    def counted_bytes(self) -> int:
+        """Return the size that counts against the quota. Without authentication, that is the file.
+
+        With it, one user must not be able to raise the alarm. Refusing its writes prevents neither
+        tombstones nor unusable free pages, so both count only beyond twice the quota (L9)."""
+        backend = self._backend
+        file_bytes = backend.size_bytes + backend.pending_bytes
+        if not self.auth.store.is_enabled:
+            return file_bytes
+        index = self.store.index
+        used_bytes = backend.size_in_use_bytes + backend.pending_bytes
+        return max(used_bytes - index.tombstone_bytes - index.compacted_bytes, file_bytes // 2)
 
     def _check_quota(self, cost: int) -> None:
         """Note if a write of `cost` bytes exceeds the quota. The write still succeeds, so that all

@@ -20,6 +20,7 @@ from kvserver.transport.remote import Remote
 DENIALS: Final = (errors.PermissionDenied, errors.UserEmpty, errors.UserNotFound)
 """The errors of a permission check that deny a request. Others only make a client log in again."""
 PROBED_KEYS: Final = (b"health", b"\0")
+ALARM_METHOD: Final = "/etcdserverpb.Maintenance/Alarm"
 PROBED_METHODS: Final = ("/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList")
 
 
@@ -41,7 +42,8 @@ def log_denied_request(
     log: Logger, user: str, remote: Remote, error: errors.RequestError, method: str, request: Any
 ) -> None:
     """Log a request that was denied without being proposed, unless it is a health probe."""
-    if not _is_probe(method, request):
+    is_health_check = method == ALARM_METHOD and isinstance(error, errors.UserEmpty)
+    if not is_health_check and not _is_probe(method, request):
         fields = {"method": method, "request": redacted(request)}
         log_failed_request(log, "denied a request", user, remote, error, fields)
 
@@ -74,7 +76,7 @@ def _is_probe(method: str, request: Any) -> bool:
     if isinstance(request, rpc_pb2.RangeRequest):
         if not request.range_end:
             return request.key in PROBED_KEYS
-        is_all_keys = request.key == request.range_end == OPEN_END
+        is_all_keys = request.key == request.range_end == OPEN_END and not request.limit
         return request.count_only and (is_all_keys or request.range_end == request.key + b"\0")
     return method in PROBED_METHODS
 

@@ -23,6 +23,7 @@ from tests.tools.cli.calling import call
 
 QUOTA_BYTES = 32 * 2**20
 QUOTA = f"--quota-backend-bytes={QUOTA_BYTES}"
+READY = "ready to serve client requests"
 STOPPED = 'keydeck_quota_user_stopped{user="batch"} 1'
 
 
@@ -116,7 +117,7 @@ def test_large_values_that_fit_no_free_pages_raise_no_alarm(tmp_path: Path) -> N
         wait_until(lambda: teams.root.status().dbSize > 20_000_000, SECONDS_MAX, "the flush")
         compact(teams)
         write_until_refused(teams.add("batch"), "/batch/a", 500_000)
-        assert teams.root.status().dbSizeInUse < 0.6 * QUOTA_BYTES
+        assert teams.root.status().dbSize > QUOTA_BYTES
         check_others_continue(teams, shop)
 
 
@@ -178,6 +179,18 @@ def test_tombstones_of_a_stopped_users_small_keys_raise_no_alarm(
         else:
             batch.delete("/batch/", prefix=True)
         wait_until(lambda: shop.status().dbSize > 1.3 * quota_bytes, SECONDS_MAX, "the flush")
-        check_others_continue(teams, shop)
+        restarted = teams.members[2]
+        restarted.terminate()
+        restarted.spawn()
+        wait_until(
+            lambda: [line["msg"] for line in teams.log(2)].count(READY) == 2, SECONDS_MAX, "m2"
+        )
+        check_others_continue(teams, teams.client("shop", 2))
         assert write_until_refused(teams.add("other"), "/other/a", 10_000) < 0.1 * quota_bytes
+        teams.root.compact(teams.root.revision())
+        wait_until(
+            lambda: shop.put("/shop/leader", "b") and shop.status().dbSize < 0.5 * quota_bytes,
+            SECONDS_MAX,
+            "the automatic defragmentation",
+        )
         check_others_continue(teams, shop)

@@ -160,3 +160,22 @@ def test_probes_and_ordinary_commands_log_no_denial(teams: Teams, user: str) -> 
         with pytest.raises(CallFailed, match="user name not found"):
             teams.root.get_user("missing")
     assert not lines
+
+
+def test_health_check_without_credentials_logs_no_denial(teams: Teams) -> None:
+    with logged(teams) as lines:
+        call(f"--endpoints={teams.members[0].endpoint}", "endpoint", "health")
+    assert not lines
+
+
+@pytest.mark.parametrize("words", [("snapshot", "save", "all.db"), ("watch", "--prefix", "")])
+def test_kvctl_reads_of_all_keys_are_logged(
+    teams: Teams, user: str, words, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    flags = [f"--endpoints={teams.members[0].endpoint}", f"--user={user}:{PASSWORD}"]
+    flags += ["--command-timeout=60s", "--dial-timeout=60s"]
+    with logged(teams) as lines:
+        result = call(*flags, *words)
+    assert "permission denied" in result.err + result.out
+    assert {(line["msg"], line["user"]) for line in lines} == {(DENIED, user)}

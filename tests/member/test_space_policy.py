@@ -26,5 +26,5 @@ from kvserver.member.maintenance.space_policy import Remedy, Sizes, choose_remed
 def test_remedy_follows_from_the_sizes(megabytes: tuple, state: str, expected: Remedy) -> None:
     sizes = Sizes(*(size * 10**6 for size in megabytes))
     flags = {"has_alarm": state == "alarm", "has_caught_up": state == "caught up"}
-    flags["has_stopped_user"] = state == "stopped"
+    flags["is_in_reserve"] = state == "stopped"
     assert choose_remedy(sizes, 100 * 10**6, **flags) is expected

@@ -296,8 +296,6 @@ class ApplyLoop:
                 self._reserve.count(user, self._store.backend.pending_bytes - pending_bytes)
             elif kind is Kind.LEASE_GRANT:
                 self._reserve.count(user, LEASE_COST_BYTES)
-        if self._store.tombstone_bytes:
-            self._reserve.count_deletions()
 
         # Respond, if the client is connected to this member.
         if waiter is not None and failure is not None:

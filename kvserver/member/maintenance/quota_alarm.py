@@ -151,7 +151,7 @@ class QuotaAlarm:
             self._free_bytes_min,
             has_alarm=self._applier.alarms.has_nospace,
             has_caught_up=has_caught_up,
-            has_stopped_user=bool(self._reserve.stopped),
+            is_in_reserve=self._reserve.needs_space,
         )
 
     def clear_if_resolved(self) -> None:

@@ -57,7 +57,7 @@ def choose_remedy(
     *,
     has_alarm: bool,
     has_caught_up: bool,
-    has_stopped_user: bool = False,
+    is_in_reserve: bool = False,
 ) -> Remedy:
     """Decide whether a member should defragment its database, or clear its NOSPACE alarm.
 
@@ -69,9 +69,10 @@ def choose_remedy(
     `has_caught_up` says that the member has just applied a backlog of entries, which fills the file
     faster than compactions free it.
 
-    `has_stopped_user` says that the quota's reserve refuses the writes of a user."""
+    `is_in_reserve` says that a user is stopped, or that the file is over the quota without an
+    alarm (`QuotaReserve.needs_space`)."""
     free_bytes = sizes.file_bytes - sizes.in_use_bytes
-    blocks_writes = (has_alarm or has_stopped_user) and sizes.exceeds(ROOM_SHARE)
+    blocks_writes = (has_alarm or is_in_reserve) and sizes.exceeds(ROOM_SHARE)
     is_filled_by_backlog = has_caught_up and sizes.exceeds(NEAR_QUOTA_SHARE)
     is_urgent = blocks_writes or is_filled_by_backlog
     if is_urgent and free_bytes > max(GAIN_SHARE_MIN * sizes.quota_bytes, GAIN_BYTES_MIN):

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 
-from kvserver.limits import WorkLimits
+from kvserver.limits import TOMBSTONE_BYTES, WorkLimits
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.key_tree import KeyTree
@@ -40,9 +40,11 @@ class Index:
         "_skipped_keys",
         "changes",
         "changes_floor",
+        "compacted_bytes",
         "dead",
         "deletions",
         "live",
+        "tombstone_bytes",
     )
 
     def __init__(self, limits: WorkLimits) -> None:
@@ -50,6 +52,11 @@ class Index:
         self._skipped_keys = limits.skipped_keys
         self.live = KeyTree(limits.leaf_keys_max)
         self.dead = KeyTree(limits.leaf_keys_max)
+        self.tombstone_bytes = 0
+        """About how much space the last tombstones of all deleted keys take in the database."""
+        self.compacted_bytes = 0
+        """The same for the keys that compactions have removed. `QuotaReserve` resets this, once
+        their pages are free."""
         self.deletions: list[LongDelete] = []
         """The large deletions whose keys haven't all been removed from the index yet, oldest first.
         No key is pending in more than one deletion."""
@@ -83,6 +90,7 @@ class Index:
     def begin_deletion(self, deletion: LongDelete) -> None:
         """Mark very many keys as deleted. `step_deletions` removes them from the index later."""
         self.deletions.append(deletion)
+        self.tombstone_bytes += TOMBSTONE_BYTES * len(deletion.keys) + sum(map(len, deletion.keys))
         self._recent_long_deletes.append((deletion.main, deletion.keys))
         while sum([len(keys) for _, keys in self._recent_long_deletes]) > self._changes_max:
             oldest_revision, _ = self._recent_long_deletes.pop(0)
@@ -116,6 +124,12 @@ class Index:
         key_history.add_tombstone(history, tombstone)
         self.dead.seek(key)
         self.dead.insert(key, tombstone[:PUT_LENGTH], history)
+        self.tombstone_bytes += TOMBSTONE_BYTES + len(key)
+
+    def add_pending_tombstone(self, key: bytes, tombstone: RevisionKey) -> None:
+        """Like `add_tombstone`, for a key that `begin_deletion` has already counted."""
+        self.tombstone_bytes -= TOMBSTONE_BYTES + len(key)
+        self.add_tombstone(key, tombstone)
 
     def _create(
         self, key: bytes, revision: RevisionKey, create_revision: int, version: int
@@ -136,6 +150,7 @@ class Index:
             return None
         history = self.dead.history()
         self.dead.remove()
+        self.tombstone_bytes -= TOMBSTONE_BYTES + len(key)
         return history
 
     # Compacting
@@ -166,6 +181,7 @@ class Index:
         revisions_left = key_history.length(history)
         if not revisions_left:
             self._take_dead(key)
+            self.compacted_bytes += TOMBSTONE_BYTES + len(key)
         elif revisions_left == 1:
             _, version = key_history.generation(history)
             if version == 1 and self.live.seek(key):

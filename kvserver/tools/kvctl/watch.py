@@ -170,7 +170,11 @@ class EventPrinter:
         output = self._connection.output
         start = revision
         if not start:
-            start = self._connection.client.revision(request.key, request.range_end) + 1
+            # The limit tells the member that this isn't a probe, so it logs a denial.
+            counted = self._connection.client.range(
+                request.key or b"\0", request.range_end, count_only=True, limit=1
+            )
+            start = counted.header.revision + 1
         # A member reports no progress while a watch waits for its first revision (spec/watch.md
         # W11). To get progress, start at the current revision and skip that revision's events.
         first = start - 1 if self._prints_progress and not revision else start

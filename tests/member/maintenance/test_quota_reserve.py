@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvserver import errors
+from kvserver.apply.applier import Applier
 from kvserver.limits import WORK_LIMITS
 from kvserver.member.maintenance.quota_reserve import QuotaReserve
 from kvserver.observability.logs import Logger
@@ -32,13 +33,14 @@ class Database:
         runtime: Any = SimpleNamespace(
             clock=self.clock, log=Logger((self.log,)), limits=WORK_LIMITS
         )
-        self.store = SimpleNamespace(backend=self.backend, revision=9, compact_revision=-1)
+        self.index = SimpleNamespace(tombstone_bytes=0, compacted_bytes=0)
         self.applier: Any = SimpleNamespace(
-            excused_bytes=0,
+            _backend=self.backend,
+            counted_bytes=lambda: Applier.counted_bytes(self.applier),
             quota_bytes=int(quota * PERCENT),
             auth=SimpleNamespace(store=self.auth),
             alarms=self.alarms,
-            store=self.store,
+            store=SimpleNamespace(backend=self.backend, index=self.index),
         )
         self.reserve = QuotaReserve(runtime, self.applier, self.proposals)
 
@@ -68,8 +70,7 @@ class Database:
         return is_allowed
 
     def delete(self, size: float) -> None:
-        self.store.tombstone_bytes = round(size * PERCENT)
-        self.reserve.count_deletions()
+        self.index.tombstone_bytes += round(size * PERCENT)
         self.set_used(self.used + size)
 
     def fill(self, user: str, size: float = 0.5) -> None:
@@ -171,16 +172,17 @@ def test_waiting_writes_count_only_for_their_own_user() -> None:
     assert database.allows("other", 1)
 
 
-def test_single_write_that_would_take_the_reserve_is_refused() -> None:
+def test_single_write_that_would_raise_the_alarm_is_refused() -> None:
     assert Database(80).allows("large", 14)
-    assert not Database(80).allows("large", 19)
+    assert not Database(80).allows("large", 20)
 
 
-def test_file_that_grows_despite_free_pages_stops_the_loop() -> None:
-    database = Database(20, file=91)
+def test_file_that_grows_despite_free_pages_stops_the_loop_before_twice_the_quota() -> None:
+    database = Database(5, file=99)
     while database.write("loop", 0.5):
         database.backend.size_bytes += PERCENT // 2
-    assert 94 < database.backend.size_bytes / PERCENT < 96
+        assert database.reserve.needs_space == (database.backend.size_bytes > 100 * PERCENT)
+    assert 178 < database.backend.size_bytes / PERCENT < 182
     assert database.write("steady", 1)
 
 
@@ -215,44 +217,36 @@ def test_growth_before_a_compaction_stops_no_user_after_it() -> None:
     assert all(database.write("honest", 0.5) for _ in range(20))
 
 
-def test_tombstones_after_a_stop_do_not_count_until_the_file_has_shrunk() -> None:
+def test_tombstones_do_not_count_until_their_compaction_is_flushed() -> None:
     database = Database(10)
     database.fill("loop")
-    database.wait(300)
-    assert not database.reserve.stopped
-    database.delete(25)
-    database.wait(10)
-    assert database.applier.excused_bytes == 25 * PERCENT
-    database.backend.size_bytes = 40 * PERCENT
-    database.set_used(40)
-    database.wait(10)
-    assert database.applier.excused_bytes == 0
-
-
-@pytest.mark.parametrize(("user", "excused"), [("import", 25), ("admin", 0)])
-def test_tombstones_of_a_recent_import_do_not_count(user: str, excused: int) -> None:
-    database = Database(10)
-    database.apply(user, 75)
-    database.delete(25)
-    assert database.applier.excused_bytes == excused * PERCENT
-
-
-def test_second_loop_is_stopped_while_tombstones_do_not_count() -> None:
-    database = Database(10)
-    database.fill("loop")
-    database.delete(25)
+    database.delete(60)
+    assert database.write("steady", 1)
     assert sum(database.write("second loop", 0.5) for _ in range(20)) < 10
+    database.index.compacted_bytes = database.index.tombstone_bytes
+    database.index.tombstone_bytes = 0
+    database.wait(10)
+    assert database.write("steady", 1)
+    database.wait(10)
+    assert database.applier.counted_bytes() > 150 * PERCENT
 
 
-@pytest.mark.parametrize("had_stop", [False, True])
-def test_tombstones_of_ordinary_use_count(had_stop: bool) -> None:
+def test_whole_file_counts_without_authentication() -> None:
+    database = Database(40, file=95)
+    database.delete(10)
+    database.auth.is_enabled = False
+    assert database.applier.counted_bytes() == 95 * PERCENT
+
+
+def test_lighter_writer_is_released_as_soon_as_there_is_room() -> None:
     database = Database(10)
-    if had_stop:
-        database.fill("loop")
-        database.wait(300)
-        database.store.compact_revision = database.store.revision
-    database.delete(5)
-    assert database.applier.excused_bytes == 0
+    database.write("import", 15)
+    database.apply("loop", 66)
+    database.reserve.tick()
+    assert set(database.reserve.stopped) == {"import", "loop"}
+    database.set_used(20)
+    database.wait(10)
+    assert set(database.reserve.stopped) == {"loop"}
 
 
 def test_disabling_authentication_releases_users() -> None:

@@ -76,12 +76,10 @@ def _choose_endpoint(connection: Connection, allows_outdated: bool) -> Endpoint:
     request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
     failures = []
     for result in connection.fan_out(lambda stubs: stubs.kv.Range, request):
-        if result.failure is None:
+        # A user who is denied this is denied the snapshot too, which the member then logs.
+        if result.failure is None or isinstance(result.failure, Denied):
             return result.endpoint
         failures.append(result.failure)
-    for failure in failures:
-        if isinstance(failure, Denied):  # the flag wouldn't help
-            raise failure
     reasons = "; ".join(map(failure_text, failures))
     raise CommandFailed(
         f"no endpoint can confirm that its data is current ({reasons}). To save the data of a "
