@@ -458,6 +458,8 @@ class MemberServer:
         if self._admission is not None:
             self._admission.cancel()
         self._core.cluster.stop()
+        if not self._fatal.done():
+            await self._core.network.report_stop()
         services.stop_peers()
         await services.peers.drain(0)
         await services.monitoring.drain(0)

@@ -36,6 +36,7 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
 
 REMOTES_MAX = 64
+STOP_REPORT_SECONDS = 0.5
 
 
 class PeerNetwork:
@@ -141,6 +142,16 @@ class PeerNetwork:
             with suppress(PeerUnreachable):
                 if (await self.client.request(url, "GET", path, headers)).status == 410:
                     self._raft.report_removed()
+
+    async def report_stop(self) -> None:
+        """Begin a new generation of this member's directory, and report it to the peers that
+        respond in time. They then recognize every earlier copy of the directory."""
+        gate = self.identity.gate
+        with suppress(OSError, TimeoutError):
+            if gate and await gate.begin_generation():
+                peers = [peer for peer in self.peers() if peer.active_since is not None]
+                async with asyncio.timeout(STOP_REPORT_SECONDS):
+                    await asyncio.gather(*map(self._health_checker.probe, peers))
 
     # -- sending
 

@@ -34,14 +34,14 @@ class DirectoryRecord(NamedTuple):
     ids: Mapping[int, int]
     """The ID of each member's directory. Within a cluster, it changes only to 0."""
     generation: int = 0
-    """The generation with which this directory was let in, or 0. It is never above this member's
-    entry in `generations`. If it is below, the directory is superseded."""
+    """Rises when this directory is let in, and when its member stops. It is never above this
+    member's entry in `generations`. If it is below, the directory is superseded."""
     generations: Mapping[int, int] = MappingProxyType({})
     """The latest generation of each member. None of them ever falls."""
     digest: int | None = None
     """A digest of the data that the cluster began with: 0 for none, and None if it is unknown."""
     refills: Mapping[int, int] = MappingProxyType({})
-    """The members whose empty directory was refilled recently, with the Unix time of that."""
+    """The members that were refilled recently, with the Unix time of that."""
 
     def is_superseded(self, member_id: int) -> bool:
         """Whether this directory, which belongs to `member_id`, is known to be outdated."""

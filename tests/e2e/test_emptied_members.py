@@ -390,3 +390,34 @@ def test_superseded_directory_is_not_forced_but_can_be_salvaged(three, tmp_path:
     assert kvutl([*words, f"--initial-advertise-peer-urls={process.peer_url}"]) == 0
     start(member)
     assert_serves(member, b"old")
+
+
+@pytest.mark.parametrize("leader_position", [0, 1])
+def test_rollout_onto_old_copies_stops_at_the_second_member(three, leader_position: int) -> None:
+    """Each volume hides the directory from which it was once filled. A restarted leader has
+    acknowledged nothing to its successor, so only its generation shows the copy."""
+    for member in three.members:
+        member.process.terminate()
+        shutil.copytree(member.process.data_dir, f"{member.process.data_dir}.hidden")
+        start(member)
+    three.wait_equal(three[0].put(b"k", b"new"))
+    leader = three.leader()
+    order = [member for member in three.members if member is not leader]
+    order.insert(leader_position, leader)
+    first, second, third = order
+    for member in first, second:
+        data_dir = member.process.data_dir
+        member.process.terminate()
+        data_dir.rename(f"{data_dir}.volume")
+        Path(f"{data_dir}.hidden").rename(data_dir)
+        spawn(member)
+        assert_serves(first, b"new")
+    assert_stays_out(second, "probably running without their volumes")
+    third.put(b"k", b"acknowledged")
+
+    kill(third)
+    empty(first, second)
+    for member in first, second:
+        Path(f"{member.process.data_dir}.volume").rename(member.process.data_dir)
+    start(first, second, third)
+    assert_serves(first, b"acknowledged")

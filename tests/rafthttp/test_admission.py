@@ -190,6 +190,13 @@ def test_gate_learns_nothing_from_an_unknown_sender() -> None:
     assert gate.facts().record == DirectoryRecord({1: 10})
 
 
+def test_old_copy_that_has_marked_itself_does_not_supersede_its_original() -> None:
+    gate = Running(DirectoryRecord({1: 10})).gate
+    with pytest.raises(NotAdmitted, match="later data directory"):
+        gate.admit(member({2: 20}, generations={2: 1}))
+    gate.admit(member({2: 20}))
+
+
 def test_gate_keeps_its_own_id_and_an_inherited_one() -> None:
     gate = Running(DirectoryRecord({1: INHERITED, 3: INHERITED})).gate
     gate.admit(member({2: 20, 1: 10, 3: 30}))

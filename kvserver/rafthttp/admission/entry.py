@@ -31,9 +31,9 @@ MORE_ENTRIES = (
     "loses the writes that only it has"
 )
 REPEATED_REFILL = (
-    "its data directory is empty, and too many other voters have just started with an empty one "
-    f"too, so the members are probably running without their volumes. {CHECK_VOLUME}, on all "
-    "members. Starting them with their volumes loses nothing. If this member's disk is really lost"
+    "its data directory is empty or outdated, and too many other voters have just been refilled, "
+    f"so the members are probably running without their volumes. {CHECK_VOLUME}, on all members. "
+    "Starting them with their volumes loses nothing. If this member's disk is really lost"
 )
 
 
@@ -135,7 +135,7 @@ def decide(
         )
 
     known = _merge(answers)
-    if has_run and facts.stage is not Stage.MEMBER:
+    if has_run:
         check_repetition(member_id, cluster.voters, known.refills)
         known = known._replace(refills={**known.refills, member_id: wall_seconds})
     earlier = max(record.generations.get(member_id, 0) for record in (known, facts.record))
@@ -159,13 +159,13 @@ def decide(
 
 
 def check_repetition(member_id: int, voters: Collection[int], refilled: Collection[int]) -> None:
-    """Raise `NotYet` if refilling this member's empty directory would put a majority of the voters
-    on new directories. A rollout that omits the volumes would otherwise look healthy."""
+    """Raise `NotYet` if refilling this member would put a majority of the voters on other
+    directories. A rollout that omits the volumes would otherwise look healthy."""
     count = sum(voter == member_id or voter in refilled for voter in voters)
     if member_id in voters and member_id not in refilled and count > len(voters) // 2:
         remedy = "remove the member and add it again"
         if len(voters) == 2:
-            remedy = "start the other voter with --force-new-cluster, and add this member again"
+            remedy = "stop this member, and start the other voter with --force-new-cluster"
         raise NotYet(f"{REPEATED_REFILL}, {remedy}")
 
 

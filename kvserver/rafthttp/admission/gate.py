@@ -154,7 +154,11 @@ class Gate:
         decision = rule.decide(self.own(), peer)
         is_known = any(member.id == peer.member_id for member in self.membership.known_members())
         if decision.is_same_history and is_known:
-            self.learn(peer.record)
+            # An old copy supersedes only itself, and not the directory that it was copied from.
+            generations = dict(peer.record.generations)
+            if peer.record.is_superseded(peer.member_id):
+                del generations[peer.member_id]
+            self.learn(peer.record._replace(generations=generations))
         if decision.verdict is Verdict.REFILL:
             self._peer_with_refill = peer
         elif decision.verdict is Verdict.REFUSE:
@@ -190,8 +194,26 @@ class Gate:
             if generation > old.generations.get(member, 0):
                 self._events.superseded(member)
 
+    async def begin_generation(self) -> bool:
+        """Supersede all earlier copies of this directory, because the member stops. Return whether
+        there is a new generation to report. Raises `OSError`."""
+        has_other_voter = any(voter != self._member_id for voter in self.own().voters)
+        if self.stage is not Stage.MEMBER or self._is_superseded or not has_other_voter:
+            return False
+        number = self._record.generation + 1
+        # Store it before any peer can see it, or a crash would supersede this directory too.
+        while True:
+            old = self._record
+            generations = {**old.generations, self._member_id: number}
+            record = old._replace(generation=number, generations=generations)
+            await self._save(record)
+            if self._record == old:  # otherwise, `store` may have written the old generation again
+                break
+        self._record = self._stored_record = record
+        return True
+
     def note_refill(self, member_id: int) -> None:
-        """Record that the member's empty directory is refilled now."""
+        """Record that the member is refilled now."""
         refills = {**self._record.refills, member_id: self.wall_seconds}
         self._record = self._record._replace(refills=refills)
 

@@ -43,7 +43,7 @@ async def answer_newcomer(request: HttpRequest, gate: Gate, network: Network) ->
         listed = [m for m in gate.membership.known_members() if m.id == newcomer.member_id]
         if not listed:
             return text_response(503, "it doesn't know this member yet")
-        if rule.has_run(listed[0]) and newcomer.stage is not Stage.MEMBER:
+        if rule.has_run(listed[0]):
             own = gate.own()
             try:  # the newcomer has checked this too, but another may have asked since
                 entry.check_repetition(newcomer.member_id, own.voters, own.facts.record.refills)
