@@ -13,11 +13,11 @@ from typing import Any
 
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed, OutcomeUnknown, code_of
-from kvserver.client.member_urls import MemberUrls
+from kvserver.client.member_urls import MemberUrls, parsed_urls
 from kvserver.client.stubs import Stubs
 from kvserver.client.transport import Transport
 from kvserver.client.waiting import Inbox, monotonic
-from kvserver.errors import Code, Timeout
+from kvserver.errors import Code, LearnerNotReady, Timeout
 from kvserver.proto import rpc_pb2 as rpc
 
 CONNECTIONS_MAX = 10
@@ -37,8 +37,9 @@ def over_quota_text(name: str, size_bytes: int, quota_bytes: int) -> str:
 
 
 async def check_quota(transport: Transport, learner_id: int, seconds: float) -> None:
-    """Raise `CallFailed` if the learner reports a database above its quota. A learner that this
-    client can't reach passes, because a tunnel may lead only to another member."""
+    """Raise `CallFailed` if the learner reports a database above its quota. A learner that
+    doesn't respond is refused too, because an etcd leader would promote it. It passes only if this
+    client uses a tunnel, which may lead only to another member."""
     listing = rpc.MemberListRequest(linearizable=True)
     listed = await transport.read(lambda stubs: stubs.cluster.MemberList, listing, seconds)
     learner = next((one for one in listed.members if learner_id == one.ID and one.isLearner), None)
@@ -46,6 +47,13 @@ async def check_quota(transport: Transport, learner_id: int, seconds: float) -> 
         return
     with ExitStack() as opened:
         found = await _connect_to_member(transport, opened, listed, learner, seconds)
+    configured = transport.config.endpoints
+    urls = [url for member in listed.members for url in member.clientURLs]
+    is_direct = any(endpoint in configured for endpoint in parsed_urls(urls))
+    if not found and is_direct and MemberUrls(configured, urls).usable(learner.clientURLs):
+        text = f"{learner.name} doesn't respond at {', '.join(learner.clientURLs)}"
+        message = f"{LearnerNotReady.message} ({text})"
+        raise CallFailed(Code.FAILED_PRECONDITION, message, "", was_sent=False)
     if found and (text := over_quota_text(learner.name, found[1].dbSize, found[1].dbSizeQuota)):
         raise CallFailed(Code.FAILED_PRECONDITION, f"keydeck: {text}", "", was_sent=False)
 

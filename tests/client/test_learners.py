@@ -75,6 +75,8 @@ def test_learner_over_its_quota_stops_no_writes_and_is_promoted_only_with_a_larg
                 caller.promote_member(member_id)
 
         process.terminate()
+        with pytest.raises(CallFailed, match="trial doesn't respond"):
+            client.promote_member(member_id)
         process.flags = ()
         process.spawn()
         wait_until(lambda: rejects_reads(process), SECONDS_MAX, "the learner responds again")
