@@ -132,6 +132,29 @@ REMEDIES = {
         {"text": FIRST.replace(', "more": true', "")},
         A,
     ),
+    "NDJSON cut in a line": Remedy(
+        "ends early, in the middle of this line",
+        ndjson(line("@/a"), line("@/b")[:-9]),
+        {"text": line("@/a")},
+        A,
+    ),
+    "exported shorter list": Remedy(
+        "to delete all keys", Attempt(line("@/l/0"), JSON), {"deletes": True}, {"l/0": "1"}, LIST
+    ),
+    "record above its documents": Remedy(
+        "list of entries",
+        Attempt("www: {a: 2}"),
+        {"text": "- {key: www/x3, value: {a: 2}}"},
+        {"www/x1": "{}", "www/x2": "{}", "www/x3": '{"a": 2}'},
+        {"www/x1": "{}", "www/x2": "{}"},
+    ),
+    "keys outside the removed prefix": Remedy(
+        "remove the keys outside it",
+        Attempt(line("@/prod-eu/a") + line("@/prod/a"), JSON, "@/prod", "@/prod", deletes=True),
+        {"text": line("@/prod/a")},
+        PROD | {"prod/a": "1"},
+        PROD,
+    ),
     "moved first line": Remedy(
         'remove "first" from it',
         ndjson(line("@/b", more=True), FIRST, line("@/c")),

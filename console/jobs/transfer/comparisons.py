@@ -45,7 +45,8 @@ from kvserver.admin.imports.key_files import KeyFileEntry, key_digest, read_entr
 from kvserver.admin.imports.naming import ROOT, Wording
 from kvserver.admin.imports.plan import Missing, Row, Verdict, plan_import, syntax_warning
 from kvserver.admin.imports.scope import ImportScope
-from kvserver.client.key_ranges import KeyRange, after, prefix_range
+from kvserver.admin.imports.split_check import list_of
+from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.limits import REQUEST_BYTES_MAX
 
 NAMES_PER_CALL = 1000
@@ -191,9 +192,15 @@ def _imported(
     """Yield the differences of `plan_import`, and record its verdict in the plan."""
     warnings = []
     folder = None
+
+    def get(names: Sequence[bytes]) -> Iterable[Key | None]:
+        plan.facts.compared_at = plan.facts.compared_at or reader.newest_revision(one_key(names[0]))
+        return reader.keys_at(names, 0)
+
+    cluster = replace(_cluster_keys(reader), get=get)
     with plan.source_path.open("rb") as file:
         items = read_items(file, kind, must_be_complete=bool(scope.pruned))
-        for step in plan_import([("", items)], scope, _cluster_keys(reader)):
+        for step in plan_import([("", items)], scope, cluster):
             match step:
                 case Row(entry, now):
                     folder = common_folder(entry.key if folder is None else folder, entry.key)
@@ -208,6 +215,10 @@ def _imported(
                     yield difference(None, now, _no_lease)
                 case Verdict():
                     plan.record_verdict(step)
+    for name in plan.facts.lists:
+        with suppress(Denied):  # the user may have permission for only one item
+            reader.part(prefix_range(parse(name)), 1)
+            plan.facts.guarded_lists.append(name)
     plan.facts.folder = show(scope.naming.prefix or folder or b"")
     plan.facts.notes += warnings[:WARNINGS_SHOWN]
     if len(warnings) > WARNINGS_SHOWN:
@@ -446,6 +457,10 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
     with open_plan(applied) as earlier:
         plan.facts.source = earlier.facts.source
         plan.facts.lists = earlier.facts.lists
+        plan.facts.compared_at = earlier.facts.compared_at
+        lists = list(map(parse, earlier.facts.lists))
+        begun = {show(list_of(row.key, lists)) for row in earlier.sent()}
+        plan.facts.guarded_lists = [one for one in earlier.facts.guarded_lists if one not in begun]
         plan.facts.arguments = earlier.facts.arguments | plan.facts.arguments
         first = next(earlier.unwritten(), None)
         if first is not None:

@@ -110,6 +110,10 @@ class PlanFacts:
     """Why the rows have the caution UNUSUAL."""
     lists: list[str] = field(default_factory=list)
     """The folders of the imported lists that change, in the order of their keys."""
+    guarded_lists: list[str] = field(default_factory=list)
+    """Those of `lists` that are written only if none of their keys is newer than `compared_at`."""
+    compared_at: int = 0
+    """The cluster's revision before an import or copy read its first key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,13 +325,14 @@ class Plan:
 
     def partly_selected_list(self) -> bytes:
         """Return the folder of a list that the selection would change only in part, or b"". A key
-        with a lease that the file lacks belongs to a running program, and not to the list."""
+        with a lease belongs to a running program, and not to the list."""
         lists = list(map(parse, self.facts.lists))
         if not lists:
             return b""
-        query = f"SELECT key, is_selected FROM {ROWS} WHERE NOT (kind = 'delete' AND cautions & ?)"
+        query = f"SELECT key, is_selected FROM {ROWS} WHERE NOT cautions & ?"
+        leased = Caution.LEASED | Caution.PERMANENT
         choices: dict[bytes, int] = {}
-        for key, is_selected in self._database.execute(query, [Caution.LEASED]).fetchall():
+        for key, is_selected in self._database.execute(query, [leased]).fetchall():
             folder = list_of(key, lists)
             if folder and choices.setdefault(folder, is_selected) != is_selected:
                 return folder
@@ -393,8 +398,13 @@ class Plan:
             _Outline(number, key, kind, Change(key, 0, None).size_bytes + value_bytes)
             for number, key, kind, value_bytes in self._database.execute(query)
         ]
+        # The comparison of a list's folder takes the place of one row. No row has the number 0.
+        lists = list(map(parse, self.facts.guarded_lists))
+        folders = {list_of(outline.key, lists) for outline in outlines} - {b""}
+        outlines += [_Outline(0, folder, "delete", 4 * len(folder)) for folder in sorted(folders)]
         for batch in batched_by_folder(outlines):
-            yield [row for outline in batch for row in self._rows("number = ?", [outline.number])]
+            if rows := [row for one in batch for row in self._rows("number = ?", [one.number])]:
+                yield rows
 
     def selected_keys(self) -> Iterator[bytes]:
         """Yield the keys that the selected rows write or delete, without reading their values."""

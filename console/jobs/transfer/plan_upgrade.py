@@ -2,7 +2,7 @@
 
 - Format 1 has the keys and the values in the table `rows`.
 - Format 2 has separate tables for them, and adds `source` to the facts.
-- Format 3 adds `objection` and `lists` to the facts, whose defaults suit older plans.
+- Format 3 adds `objection` and the facts about lists, whose defaults suit older plans.
 
 Keydeck 0.1.0 wrote the first two formats without their number. Their tables tell them apart.
 

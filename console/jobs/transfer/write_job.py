@@ -6,6 +6,7 @@ since the preview:
 
 - If the rows fit in one transaction, either all or none of them are written.
 - Otherwise, they are written in batches, and changed keys are skipped.
+- An imported list is skipped as a whole if any key in its folder has changed.
 
 A failed request ends the job."""
 
@@ -30,8 +31,9 @@ from console.jobs.worker import Actor, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.admin import batches
 from kvserver.admin.imports.key_files import KeyFileError
+from kvserver.admin.imports.split_check import list_of
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
-from kvserver.client.txn import Delete, Txn
+from kvserver.client.txn import Delete, Get, Txn
 from kvserver.errors import TooManyOps
 
 PLAN_LANES = (Job.Lane.KEYS, Job.Lane.COMPARE)
@@ -81,6 +83,8 @@ def _leases_of(row: Row) -> set[int]:
 
 
 def batches_of(plan: Plan, rows: Iterator[Row]) -> Iterator[list[Row]]:
+    if plan.facts.guarded_lists:
+        return plan.selected_by_folder()
     ops_per_row = 2 if "move" in plan.counts() else 1
     return batches.batched(rows, batches.OPS_MAX // ops_per_row)
 
@@ -172,6 +176,9 @@ class WriteJob(_PlanJob):
             check_cluster(self.writer, plan, first.difference.key)
             self.revision = self.writer.newest_revision(one_key(first.difference.key))
         self.rows_max = batches.OPS_MAX
+        self.lists = list(map(parse, plan.facts.lists))
+        self.guarded_lists = set(map(parse, plan.facts.guarded_lists))
+        self.skipped_lists: set[bytes] = set()
         for batch in self._batches():
             # `is_split` is set if a single transaction was too large in an earlier attempt.
             is_atomic = len(batch) == self.step["total"] and not plan.facts.is_split
@@ -233,11 +240,17 @@ class WriteJob(_PlanJob):
                     self.rows_max = len(part) - 1
                 parts.extendleft(reversed(batches.halves(part)))
                 continue
+            folders = {list_of(row.key, self.lists) for row in part if row.number in changed}
+            self.skipped_lists |= folders - {b""}
+            changed |= self._in_lists(part, self.skipped_lists)
             self._skip([row for row in part if row.number in changed])
             if is_atomic:
                 return
             if changed and (others := [row for row in part if row.number not in changed]):
                 parts.appendleft(others)  # nothing was written
+
+    def _in_lists(self, rows: list[Row], folders: set[bytes]) -> set[int]:
+        return {row.number for row in rows if list_of(row.key, self.lists) in folders}
 
     def _delete_ranges(self, rows: list[Row]) -> bool:
         """Try to delete the keys of `rows` as ranges, in one transaction. Return False if they must
@@ -266,15 +279,25 @@ class WriteJob(_PlanJob):
     def _write(self, rows: list[Row]) -> set[int]:
         """Write `rows` in one transaction, and return an empty set. If a key has changed or its
         lease has ended, write nothing and return the numbers of the affected rows."""
+        if skipped := self._in_lists(rows, self.skipped_lists):
+            return skipped
         leases = {row.number: _leases_of(row) for row in rows}
         used = set(chain.from_iterable(leases.values()))
         if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
             return {number for number, row_leases in leases.items() if row_leases & ended}
-        result = self._send(rows, _txn_of(rows), _command_of(self.job.cluster, rows))
+        folders = {list_of(row.key, self.lists) for row in rows} & self.guarded_lists
+        ranges = list(map(prefix_range, sorted(folders)))
+        compared_at = self.plan.facts.compared_at
+        guards, writes, reads = _txn_of(rows)
+        guards += tuple(none_newer(keys, compared_at) for keys in ranges)
+        reads += tuple(Get(keys.start, keys.end, keys_only=True) for keys in ranges)
+        result = self._send(rows, Txn(guards, writes, reads), _command_of(self.job.cluster, rows))
         if result.succeeded:
+            self.guarded_lists -= folders  # a long list now has newer keys, and more rows follow
             return set()
         now = {key.key: key.mod_revision for answer in result.answers for key in answer.keys}
-        return {
+        newer = {list_of(key, self.lists) for key in now if now[key] > compared_at}
+        return self._in_lists(rows, newer & folders) | {
             row.number
             for row in rows
             if any(now.get(change.key, 0) != change.base for change in row.difference.changes)

@@ -45,6 +45,10 @@ SECOND_DOCUMENT = (
     "a second YAML document begins here, which may not be meant to be merged with the first. "
     "Put each document into its own file"
 )
+CUT_LINE = (
+    "the file ends early, in the middle of this line. Export the keys again. To "
+    "import only the other keys on purpose, remove the line"
+)
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 SECTION_HEADER = re.compile(r"\s*+\[++ *+[^\W\d][^{]*\]")
 """Matches the first line of most TOML and INI files, which begins like a JSON list."""
@@ -109,6 +113,8 @@ def _json_parts(text: IO[str]) -> Iterator[Part]:
         # Within one document, only a comma or a closing bracket can follow an object.
         if document.rstrip().endswith("}") and not second.lstrip().startswith((",", "}", "]")):
             for number, line in chain(head, lines):
+                if line.startswith('{"key') and not line.rstrip(" ").endswith(("\n", "}")):
+                    raise KeyFileError(f"line {number}: {CUT_LINE}")
                 yield Part(f"line {number}", _parse_json(line.rstrip(), number))
             return
         document += "\n" * (second_number - number - 1) + second + text.read(LINE_CHARACTERS_MAX)

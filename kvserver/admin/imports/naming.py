@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import accumulate, chain
 
 from kvserver.admin.imports.key_files import Item, KeyFileEntry, KeyFileError
 from kvserver.admin.imports.key_mappings import Split
 
 ROOT = b"/"
 KEYS_SHOWN = 30
+DEPTH_MAX = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,11 @@ def key_text(key: bytes) -> str:
 def keys_text(keys: Sequence[bytes]) -> str:
     more = f" and {len(keys) - KEYS_SHOWN} more" if len(keys) > KEYS_SHOWN else ""
     return ", ".join(map(key_text, keys[:KEYS_SHOWN])) + more
+
+
+def folders_of(key: bytes) -> list[bytes]:
+    """Return up to DEPTH_MAX folders that contain a key, beginning with the outermost."""
+    return list(accumulate(name + b"/" for name in key.split(b"/", DEPTH_MAX)[:-1]))
 
 
 def ends_in_name(prefix: bytes) -> bool:
@@ -69,7 +75,8 @@ class Naming:
         if not self.covers(name):
             raise KeyFileError(
                 f"the key {key_text(name)} doesn't begin with {key_text(self._stripped)}, so that "
-                "prefix can't be removed"
+                "prefix can't be removed. Correct the prefix, or remove the keys outside it from "
+                "the file"
             )
         if key := self._moved(name):
             return key
@@ -120,7 +127,9 @@ class Naming:
                 starts = (ROOT, self.prefix) if item.is_exported else self._full_starts
                 if item.key.startswith(starts):
                     raise self._full_name_error(item.key)
-                if item.key.startswith(self.prefix):
+                # An export of `app/` repeats the prefix `/app/` too.
+                repeated = self.prefix.removeprefix(ROOT) if item.is_listed else self.prefix
+                if item.key.startswith((self.prefix, repeated)):
                     doubled = item.key
                 else:
                     has_others = True
@@ -139,7 +148,10 @@ class Naming:
     def _slash_advice(self, name: bytes) -> str:
         if name.startswith(self.prefix) or not name.startswith(self.prefix[:-1]):
             return ""
-        return ". If the file should have only that folder, export it again with its final slash"
+        return (
+            ". If the file should have only that folder, export it again with its final slash, or "
+            "remove the other keys from the file"
+        )
 
     def _renamed(self, items: Iterable[Item]) -> Iterator[Item]:
         for item in items:

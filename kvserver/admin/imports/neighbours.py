@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from difflib import SequenceMatcher
+from functools import lru_cache
 
 from kvserver.admin.imports.key_files import KeyFileEntry
-from kvserver.admin.imports.naming import KEYS_SHOWN, key_text, keys_text
+from kvserver.admin.imports.naming import DEPTH_MAX, KEYS_SHOWN, key_text, keys_text
 from kvserver.admin.imports.scope import ImportScope
 
 PATTERN_OR_LIST = re.compile(rb"[*?\[{^$|\\,;\s]")
+SERIES = re.compile(rb"(.{3,}?)(?:[0-9]+|[a-d])")
+"""Matches names such as `team1` and `teamb`, whose endings differ on purpose."""
+
+
+@lru_cache(4096)
+def _resembles(one: bytes, other: bytes) -> bool:
+    """Whether one name may be a typo or an abbreviation of the other."""
+    short, long = sorted((one[:64].lower(), other[:64].lower()), key=len)
+    series = [match[1] for name in (short, long) if (match := SERIES.fullmatch(name))]
+    if short != long and len(series) == 2 and series[0] == series[1]:
+        return False
+    equal = sum(block.size for block in SequenceMatcher(None, short, long).get_matching_blocks())
+    return len(long) - equal <= max(1, len(long) // 3) or (equal > 2 and long.startswith(short))
 
 
 class UnmatchedExclusion:
     """An exclusion that matches no key. It is either a typo, or the folder of a team that has no
-    keys yet. The names that may have been meant differ from it at one level, as `traefik/tcp/` does
-    from `traefik/tpc/`. It is harmless unless such a key or folder loses all that it holds."""
+    keys yet. It may mean a key next to it, or a key or folder with a similar name at any depth."""
 
     def __init__(self, name: bytes, scope: ImportScope) -> None:
         self.name = name
@@ -23,19 +38,19 @@ class UnmatchedExclusion:
         has_folder = scope.naming.prefix or scope.pruned
         self._may_mean_any_key = bool(PATTERN_OR_LIST.search(name)) or not has_folder
         """Whether the exclusion is a pattern, a list, or possibly a relative name."""
-        self._overwritten: set[bytes] = set()
+        self._changed: set[bytes] = set()
         self._deleted: set[bytes] = set()
         self._staying: set[bytes] = set()
 
     def add_entry(self, key: bytes, *, overwrites: bool) -> None:
-        if neighbour := self._neighbour(key):
+        for neighbour, is_likely in self._neighbours(key):
             self._staying.add(neighbour)
-            if overwrites and neighbour == key:
-                self._overwritten.add(key)
+            if overwrites and is_likely:
+                self._changed.add(neighbour)
 
     def add_deletion(self, key: bytes) -> None:
-        if neighbour := self._neighbour(key):
-            self._deleted.add(neighbour)
+        for neighbour, is_likely in self._neighbours(key):
+            (self._changed if is_likely else self._deleted).add(neighbour)
 
     @property
     def warning(self) -> str:
@@ -43,7 +58,7 @@ class UnmatchedExclusion:
 
     @property
     def objection(self) -> str:
-        lost = sorted(self._overwritten | (self._deleted - self._staying))
+        lost = sorted(self._changed | (self._deleted - self._staying))
         if not lost:
             return ""
         return (
@@ -52,16 +67,21 @@ class UnmatchedExclusion:
             "if it should protect these keys"
         )
 
-    def _neighbour(self, key: bytes) -> bytes:
-        """Return the key, or its folder, if that may have been meant."""
-        if self._may_mean_any_key:
-            return key
-        depth = len(self._levels)
-        levels = self._separator.split(key, depth)
-        differences = sum(one != other for one, other in zip(levels, self._levels, strict=False))
-        if len(levels) < depth or differences != 1:
-            return b""
-        return key.removesuffix(b"".join(levels[depth:]))
+    def _neighbours(self, key: bytes) -> Iterator[tuple[bytes, bool]]:
+        """Yield the key or its folders if they may have been meant, and whether that is likely.
+        `tcp/routers/` is unlikely to mean `http/routers/`, which therefore may change as long as
+        it keeps a key."""
+        *parents, name = self._levels
+        levels = self._separator.split(key, DEPTH_MAX)
+        if self._may_mean_any_key or levels[:-1] == parents:
+            yield key, True
+            return
+        for depth, level in enumerate(levels):
+            if levels[: depth + 1] != parents[: depth + 1] and _resembles(name, level):
+                neighbour = key[: sum(len(one) + 1 for one in levels[: depth + 1])]
+                above = iter(levels[:depth])
+                has_parents = all(any(_resembles(one, it) for it in above) for one in parents)
+                yield neighbour, has_parents or neighbour == key
 
 
 def accidental_match(entry: KeyFileEntry, scope: ImportScope) -> bytes:

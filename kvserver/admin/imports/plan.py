@@ -9,7 +9,7 @@ from typing import Generic
 
 from kvserver.admin.imports.cluster_keys import ClusterKeys, K
 from kvserver.admin.imports.key_files import Item, KeyFileEntry, KeyFileError
-from kvserver.admin.imports.naming import key_text
+from kvserver.admin.imports.naming import folders_of, key_text
 from kvserver.admin.imports.neighbours import (
     UnmatchedExclusion,
     accidental_match,
@@ -17,7 +17,7 @@ from kvserver.admin.imports.neighbours import (
 )
 from kvserver.admin.imports.pruning import PrunedFolder, unusual_deletions
 from kvserver.admin.imports.scope import ImportScope
-from kvserver.admin.imports.split_check import check_splits, outermost_lists, surplus_items
+from kvserver.admin.imports.split_check import check_splits, mixed_lists, outermost_lists
 from kvserver.admin.values.value_check import is_text, problem_of
 
 Source = tuple[str, Iterable[Item]]
@@ -69,6 +69,7 @@ def plan_import(
     ]
     accidental: set[bytes] = set()
     doubted: dict[str, list[bytes]] = defaultdict(list)
+    changed_folders: set[bytes] = set()
     for entry, current in cluster.paired(_entries(sources, scope, cluster)):
         if entry.doubt:
             doubted[entry.doubt].append(entry.key)
@@ -80,6 +81,8 @@ def plan_import(
                 folder.add(entry)
         for exclusion in exclusions:
             exclusion.add_entry(entry.key, overwrites=differs and current is not None)
+        if differs and not entry.lease:
+            changed_folders.update(folders_of(entry.key))
         if differs and (name := accidental_match(entry, scope)):
             accidental.add(name)
         yield Row(entry, current)
@@ -91,11 +94,14 @@ def plan_import(
     exclusions = [one for one in exclusions if one.name not in scope.matched_exclusions]
     for folder in folders:
         for kv in folder.missing(cluster.under(folder.prefix)):
-            for exclusion in () if kv.lease else exclusions:
-                exclusion.add_deletion(kv.key)
+            if not kv.lease:
+                changed_folders.update(folders_of(kv.key))
+                for exclusion in exclusions:
+                    exclusion.add_deletion(kv.key)
             yield Missing(kv)
 
-    refusals = list(surplus_items(scope, cluster))
+    scope.find_lists(changed_folders)
+    refusals = list(mixed_lists(scope, cluster))
     if accidental:
         refusals.append(accidental_matches_text(sorted(accidental)))
     objections = list(unusual_deletions(folders, expected_deletions, scope.wording.action))

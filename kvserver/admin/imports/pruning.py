@@ -24,6 +24,8 @@ class PrunedFolder:
         self.permanent_count = 0
         self.suspicion = ""
         self._scope = scope
+        self._separators = (b"/", as_folder(prefix)[-1:] or b"/")
+        """Folders end in a slash, or in the last character of a prefix such as `app:`."""
         self._has_export = False
         self._described: bytes | None = None
         """The folder that the files describe: `prefix` if the import gives their names a prefix,
@@ -49,7 +51,7 @@ class PrunedFolder:
             )
         for kv in existing:
             # APISIX marks a folder with a key of the same name, which only an export would have.
-            is_marker = kv.key == self.prefix and not self._has_export
+            is_marker = kv.key.endswith(self._separators) and not self._has_export
             if is_marker or scope.is_excluded(kv.key) or kv.key.startswith(scope.spared):
                 continue
             self.permanent_count += not kv.lease
@@ -66,10 +68,8 @@ class PrunedFolder:
             self.suspicion = f"although the file describes only {key_text(described)}"
 
     def _parent(self, name: bytes) -> bytes:
-        """Return the folder of a key or folder under `prefix`. Folders end in a slash, or in the
-        last character of a prefix such as `app:`."""
-        last = as_folder(self.prefix)[-1:] or b"/"
-        end = max(name.rfind(separator, 0, -1) for separator in (b"/", last))
+        """Return the folder of a key or folder under `prefix`."""
+        end = max(name.rfind(separator, 0, -1) for separator in self._separators)
         return name[: max(end + 1, len(self.prefix))]
 
     def _shared_folder(self, key: bytes, folder: bytes) -> bytes:

@@ -3,7 +3,7 @@
 Each of these mistakes would leave a program with keys that it misreads:
 
 - The key of a mapping or list holds a JSON document, which the program would go on reading.
-- The keys next to it are JSON documents, so the program would take its parts for documents too.
+- The keys around it are JSON documents, so the program would take its parts for documents too.
 - A list isn't replaced as a whole, because old keys below it would stay, or a part of it is
   excluded. Its items are known only by their positions, so those keys could join another item."""
 
@@ -12,11 +12,12 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from functools import cache
 
 from kvserver.admin.imports.cluster_keys import ClusterKeys, K
-from kvserver.admin.imports.key_files import KeyFileError
+from kvserver.admin.imports.key_files import KeyFileError, KeyValue
 from kvserver.admin.imports.key_mappings import item_digits
-from kvserver.admin.imports.naming import key_text, keys_text
+from kvserver.admin.imports.naming import folders_of, key_text, keys_text
 from kvserver.admin.imports.scope import ImportScope
 from kvserver.admin.values.value_check import is_json
 from kvserver.client.key_ranges import KeyRange, prefix_range
@@ -31,27 +32,20 @@ DOCUMENT_ADVICE = (
 
 
 def check_splits(scope: ImportScope, cluster: ClusterKeys[K]) -> None:
-    """Raise `KeyFileError` if a split conflicts with a JSON document or with an exclusion."""
+    """Raise `KeyFileError` if a split conflicts with a JSON document."""
     if documents := _documents(scope, cluster):
         raise KeyFileError(
             f"the import would split a mapping or list into separate keys, but the cluster has a "
             f"JSON document at {keys_text(documents)}. Nothing was changed. To keep a document, "
             f"{DOCUMENT_ADVICE}. To replace a document with separate keys, delete its key first"
         )
-    if record := next(_records_among_documents(scope, cluster), None):
+    for record, folder in _records_among_documents(scope, cluster):
         raise KeyFileError(
             f"the import would split {key_text(record)} into separate keys, but the other keys in "
-            f"{key_text(_parent(record))} are JSON documents. Nothing was changed. To store a "
+            f"{key_text(folder)} are JSON documents. Nothing was changed. To store a "
             f"document, {DOCUMENT_ADVICE}. To store separate keys there, write an entry for each "
             'of them, such as [{"key": "NAME/a", "value": 1}]'
         )
-    lists = outermost_lists(scope)
-    for excluded in scope.excluded:
-        if folder := list_of(excluded[:-1], lists):
-            raise KeyFileError(
-                f"{key_text(excluded)} is part of a list, whose items get other numbers when it "
-                f"changes. Nothing was changed. Exclude the whole list, {key_text(folder)}"
-            )
 
 
 def _documents(scope: ImportScope, cluster: ClusterKeys[K]) -> list[bytes]:
@@ -61,38 +55,51 @@ def _documents(scope: ImportScope, cluster: ClusterKeys[K]) -> list[bytes]:
     return [kv.key for kv in cluster.readable_keys(unwritten) if is_json(kv.value or b"")]
 
 
-def _records_among_documents(scope: ImportScope, cluster: ClusterKeys[K]) -> Iterator[bytes]:
-    """Yield the splits that would put the first plain values into a folder of JSON documents."""
-    settings = [key.removesuffix(b"/") for key, split in scope.splits.items() if split.has_settings]
-    records = {_parent(key): key for key in settings if not scope.has(key)}
-    for folder in (b"", b"/", *(key + b"/" for key in settings), *_lists(scope)):
-        records.pop(folder, None)
-    sampled = cluster.readable_names(list(map(prefix_range, records)), SAMPLED_KEYS)
-    for folder in sorted(records.keys() & {_parent(key) for key in sampled if key[-1:] != b"/"}):
-        names = cluster.readable_names([prefix_range(folder)], SAMPLED_KEYS)
+def _records_among_documents(
+    scope: ImportScope, cluster: ClusterKeys[K]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each split that would put the first plain values among JSON documents, and the folder
+    of those documents. The nearest folder that has keys decides."""
+
+    @cache
+    def sample(folder: bytes) -> list[bytes]:
         # A key with a folder's name is a marker, such as APISIX's `init_dir`.
-        found = cluster.readable_keys([name for name in names if not name.endswith(b"/")])
-        if all(is_json(kv.value or b"") for kv in found):
-            yield records[folder]
+        names = cluster.readable_names([prefix_range(folder)], SAMPLED_KEYS)
+        return [name for name in names if not name.endswith(b"/")]
 
-
-def _parent(key: bytes) -> bytes:
-    return key[: key.rfind(b"/") + 1]
-
-
-def _lists(scope: ImportScope) -> dict[bytes, int]:
-    """Return the length of each list by its folder."""
-    return {
-        key.removesuffix(b"/") + b"/": split.length
-        for key, split in scope.splits.items()
-        if split.length is not None
+    splits = [key.removesuffix(b"/") for key, split in scope.splits.items() if split.has_settings]
+    settings = {key + b"/" for key in splits} - {b"/"}
+    around = {
+        key: [folder for folder in folders_of(key + b"/") if folder != b"/"]
+        for key in splits
+        if not scope.has(key) and settings.isdisjoint(folders_of(key))
     }
+    # The first key of each folder settles most cases, with few requests.
+    ranges = list(map(prefix_range, sorted(set().union(*around.values()))))
+    first = list(cluster.readable_keys(sorted(set(cluster.readable_names(ranges, 1)))))
+    occupied = {folder for kv in first for folder in folders_of(kv.key)}
+    plain = {folder for kv in first if _is_plain(kv) for folder in folders_of(kv.key)}
+    for record, folders in around.items():
+        for folder in reversed(folders):
+            if folder in plain:
+                break
+            names = sample(folder) if folder in occupied else []
+            if any(map(_is_plain, cluster.readable_keys(names))):
+                plain.add(folder)
+                break
+            # Settings may have one document in their own folder.
+            if len(names) > 1 or (names and folders_of(names[0])[-1] in folders[:-1]):
+                yield record, folder
+
+
+def _is_plain(kv: KeyValue) -> bool:
+    return not kv.key.endswith(b"/") and not is_json(kv.value or b"")
 
 
 def outermost_lists(scope: ImportScope) -> list[bytes]:
     """Return the sorted folders of the lists that aren't part of another list."""
     folders: list[bytes] = []
-    for folder in sorted(_lists(scope)):
+    for folder in sorted(scope.lists):
         if not folders or not folder.startswith(folders[-1]):
             folders.append(folder)
     return folders
@@ -105,9 +112,17 @@ def list_of(key: bytes, outermost: Sequence[bytes]) -> bytes:
     return folder if key.startswith(folder) else b""
 
 
-def surplus_items(scope: ImportScope, cluster: ClusterKeys[K]) -> Iterator[str]:
-    """Yield a refusal if a list has keys in the cluster that the import would leave behind."""
-    lists = _lists(scope)
+def mixed_lists(scope: ImportScope, cluster: ClusterKeys[K]) -> Iterator[str]:
+    """Yield a refusal if a part of a list is excluded, or if the import would leave keys of a list
+    behind."""
+    outermost = outermost_lists(scope)
+    for excluded in scope.excluded:
+        if folder := list_of(excluded[:-1], outermost):
+            yield (
+                f"{key_text(excluded)} is part of a list, whose items get other numbers when it "
+                f"changes. Exclude the whole list, {key_text(folder)}"
+            )
+    lists = scope.lists
     ranges = [
         KeyRange(folder + b"0", folder + b":")  # the character after 9
         for folder in lists

@@ -82,6 +82,9 @@ def refuse_surplus(ctx: click.Context, surplus: Sequence[str], message: str = ""
     option = next((name for name in ("--peer-urls", "--endpoints") if name in options), "")
     addresses = [word for word in surplus if ADDRESS.fullmatch(word)]
     if option and addresses:
+        source = ctx.get_parameter_source("endpoints")
+        if option == "--endpoints" and source is ParameterSource.COMMANDLINE:
+            addresses = [*filter(ADDRESS.fullmatch, ctx.obj.endpoints), *addresses]
         message += f", did you mean {option}={','.join(addresses)}"
     bad_arguments(f"{message}\n{_usage_hint(ctx)}")
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import shlex
+import subprocess
+import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from functools import partial
@@ -138,6 +140,22 @@ def test_error_for_a_surplus_address_names_the_option(address: str) -> None:
     assert error.startswith(f"Error: too many arguments, did you mean --endpoints={address}\n")
 
 
+def test_error_for_a_second_endpoint_suggests_both() -> None:
+    assert "--endpoints=a:1,b:2\n" in refusal("kvctl endpoint health --endpoints a:1 b:2")[1]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("rest", "is_refused"), [(b"", False), (b"\n", False), (b"put e f", True)])
+def test_txn_checks_a_pipe_that_stays_open_without_waiting(rest: bytes, is_refused: bool) -> None:
+    program = "from kvserver.tools.kvctl.main import main; main()"
+    words = [sys.executable, "-c", program, "txn", f"--endpoints={CLOSED}", "--command-timeout=1ms"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0) as kvctl:
+        kvctl.stdin.write(b"\nput a b\n\n\n" + rest)
+        kvctl.wait(60)
+        error = kvctl.stderr.read().decode()
+    assert ("the input continues" if is_refused else CLOSED) in error
+
+
 @pytest.mark.parametrize("word", ["noon", "12:30", "hunter2", "https://me:hunter2@example.com"])
 def test_error_repeats_no_other_argument_and_suggests_quotes(word: str) -> None:
     assert refusal(f"kvctl put /motd back {word}") == (
@@ -172,6 +190,7 @@ def test_argument_that_the_command_would_not_use_is_refused(line: str) -> None:
         ("\n\nget a b c\n\n", "invalid txn request: get a b c: too many"),
         ("\ndel a b c\n\n\n", "invalid txn request: del a b c"),
         ('mod("a") > "0" && mod("b") > "0"\n\nput a b\n\n\n', "malformed comparison"),
+        ("\nput a b\n\nput c d\n\nput e f\n", "the input continues after"),
     ],
 )
 def test_txn_refuses_a_line_with_surplus_words(transaction: str, error: str) -> None:

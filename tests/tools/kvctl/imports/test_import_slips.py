@@ -75,6 +75,11 @@ FILE = {"http": {"routers": {name: {"rule": 1} for name in "abc"}}, "password": 
         ("t/tcp/routers/db/rule", {}, "t/tpc/routers/", "t/tcp/routers/"),
         ("t/http/routers/billing/rule", {}, "t/http/routers/biling", "t/http/routers/billing"),
         ("t/http/routers/billing/rule", {}, "t/http/router/billing", "t/http/routers/billing"),
+        ("t/http/routers/pay/rule", {}, "t/routers/pay/", "t/http/routers/pay/"),
+        ("t/http/routers/pay/rule", {}, "t/tcp/routers/pay/", "t/http/routers/pay/"),
+        ("t/http/routers/pay/rule", {}, "t/http/routers/payments", "t/http/routers/pay/"),
+        ("t/db/password", {"db": {"password": 2}}, "t/bd/", "t/db/"),
+        ("t/db/secret", {"db": {"secret": 2}}, "t/secret", "t/db/secret"),
         ("t/token", {}, "t/tokn", "t/token"),
         ("", {"password": "placeholder"}, "t/pasword", "t/password"),
     ],
@@ -99,11 +104,13 @@ def test_overwriting_next_to_an_unmatched_exclusion_is_confirmed_without_prune(c
     assert imported({"a": 2}, "--prefix=t/ --exclude=t/b --expect-deletions=0").code == 0
 
 
-def test_own_routes_change_while_the_excluded_team_has_no_keys(client, imported) -> None:
-    put(client, ROUTES)
+@pytest.mark.parametrize("theirs", ["t/tcp/", "t/tcp/routers/", "t/http/routers/teamb/"])
+@pytest.mark.parametrize("removed", ["shop", "teama"])
+def test_own_routes_change_while_the_excluded_team_has_no_keys(client, imported, theirs, removed):
+    put(client, ROUTES.replace("/c/", f"/{removed}/"))
     document = {"http": {"routers": {"a": {"rule": 2}, "b": {"rule": 1}}}, "password": 1}
-    result = imported(document, "--prefix=t/ --prune=t/ --exclude=t/tcp/")
-    assert "! the exclusion t/tcp/ matches no key" in result.out
+    result = imported(document, f"--prefix=t/ --prune=t/ --exclude={theirs}")
+    assert f"! the exclusion {theirs} matches no key" in result.out
     assert "1 key stored, 1 deleted" in result.out
 
 
@@ -172,6 +179,79 @@ def test_prune_keeps_the_folders_own_key_unless_an_export_lacks_it(client, done,
     assert imported([{"key": "1", "value": {}}], f"{options} --dry-run --exit-code").code == 0
     assert "- /apisix/routes/\n" in imported(data, options).out
     assert contents(client) == {"/apisix/routes/1": "{}"}
+
+
+def test_prune_keeps_the_markers_of_subfolders(client, imported) -> None:
+    put(client, "/apisix/routes/ /apisix/upstreams/", "init_dir")
+    result = imported([{"key": "routes/1", "value": {}}], "--prefix=/apisix/ --prune=/apisix/")
+    assert result.code == 0 and len(contents(client)) == 3
+
+
+@pytest.mark.parametrize(
+    ("documents", "record"),
+    [
+        ("www/x1 www/x2", {"www": {"host": "a"}}),
+        ("www mail", {"api": {"x1": {"host": "a", "ttl": 60}}}),
+        ("www/x1 mail/x1", {"api": {"x1": {"host": "a"}}}),
+    ],
+)
+def test_record_is_not_split_above_or_below_documents(client, imported, documents, record) -> None:
+    for name in documents.split():
+        client.put(f"/skydns/com/example/{name}", '{"host": "b"}')
+    assert "are JSON documents" in imported(record, "--prefix=/skydns/com/example/").err
+
+
+def test_settings_join_the_only_document_of_a_nested_folder(client, imported) -> None:
+    client.put("/config/app/features", "{}")
+    assert imported({"name": "a"}, "--prefix=/config/app/").code == 0
+
+
+OLD_LIST = "/c/routes/0/path /c/routes/0/public /c/routes/1/path"
+
+
+@pytest.mark.parametrize(
+    ("options", "refusal"),
+    [
+        ("", "leave /c/routes/0/public, /c/routes/1/path behind"),
+        ("--prune=/c/ --exclude=/c/routes/0/public", "Exclude the whole list, /c/routes/"),
+    ],
+)
+def test_export_does_not_mix_two_lists(client, done, imported, options, refusal) -> None:
+    put(client, OLD_LIST)
+    client.put("/src/routes/0/path", "/admin")
+    before = contents(client)
+    refused = imported(done("export", "/src/"), f"--strip-prefix=/src/ --prefix=/c/ {options}")
+    assert refusal in refused.err and contents(client) == before
+
+
+def test_entries_with_padded_numbers_are_a_list(client, imported) -> None:
+    put(client, "/c/l/02")
+    entries = [{"key": f"l/0{number}", "value": 2} for number in range(2)]
+    assert "leave /c/l/02 behind" in imported(entries, "--prefix=/c/").err
+
+
+@pytest.mark.parametrize(
+    "names", ["routes/0/path", "routes/1/path", "routes/1 routes/2", "routes/0 routes/1 routes/x"]
+)
+def test_numbered_keys_that_are_not_a_whole_list_are_set(client, imported, names) -> None:
+    put(client, OLD_LIST)
+    entries = [{"key": name, "value": 2} for name in names.split()]
+    assert imported(entries, "--prefix=/c/").code == 0
+
+
+def test_export_of_one_item_is_imported_if_equal_or_into_that_item(client, done, imported) -> None:
+    put(client, OLD_LIST)
+    data = done("export", "/c/routes/0/")
+    assert imported(data, "").code == 0
+    client.put("/c/routes/0/path", "new")
+    assert "1 key stored" in imported(data, "--prune=/c/routes/0/").out
+
+
+def test_export_without_comments_does_not_repeat_its_folder(client, imported) -> None:
+    entries = [{"key": "traefik/a", "value": 1}]
+    assert "already a full name" in imported(entries, "--prefix=/traefik/").err
+    assert imported(entries, "--prefix=/traefik/ --strip-prefix=traefik/").code == 0
+    assert contents(client) == {"/traefik/a": "1"}
 
 
 TEAM = "--prefix=t/ --prune=t/r/shop --prune=t/s/shop/"
