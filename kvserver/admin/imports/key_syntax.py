@@ -45,6 +45,8 @@ SECOND_DOCUMENT = (
     "a second YAML document begins here, which may not be meant to be merged with the first. "
     "Put each document into its own file"
 )
+CUT_ENTRY = re.compile(r'\{"key(?:_base64)?": ".*[^}\s]')
+"""Matches a line of an export that has neither its closing brace nor its line end."""
 CUT_LINE = (
     "the file ends early, in the middle of this line. Export the keys again. To "
     "import only the other keys on purpose, remove the line"
@@ -113,7 +115,7 @@ def _json_parts(text: IO[str]) -> Iterator[Part]:
         # Within one document, only a comma or a closing bracket can follow an object.
         if document.rstrip().endswith("}") and not second.lstrip().startswith((",", "}", "]")):
             for number, line in chain(head, lines):
-                if line.startswith('{"key') and not line.rstrip(" ").endswith(("\n", "}")):
+                if CUT_ENTRY.fullmatch(line):
                     raise KeyFileError(f"line {number}: {CUT_LINE}")
                 yield Part(f"line {number}", _parse_json(line.rstrip(), number))
             return
