@@ -12,12 +12,15 @@ from django.urls import reverse
 
 from console.backups import backup_changes, snapshot_directory
 from console.backups.continuous_backup import directory_of
+from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.jobs import runner
+from console.models import Cluster
 from console.pages.backups import views_changes
 from kvserver.backup import index, init_backup, open_target
 from kvserver.client import Delete, Put
+from kvserver.client.key_ranges import prefix_range
 from tests.backup.helpers import SECONDS_MAX, backing_up, write_series
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import revisions, select, states, text_of, texts
@@ -67,7 +70,9 @@ def test_link_leads_from_the_compaction_to_the_same_rows(folder, store, prefix, 
         store.client.txn([], [Put(prefix + b"<b>", b"<script>"), Put(prefix + b"a", b"1")])
         store.delete(key)
         before = as_admin.get(HISTORY, query)
-        assert not select(before, LINK)
+        # An earlier test may have compacted the shared cluster.
+        compacted = Reader(Cluster.objects.get()).compacted(prefix_range(prefix), store.revision())
+        assert bool(select(before, LINK)) == (compacted > 1)
     page = as_admin.get(href(as_admin.get(HISTORY, query), LINK))
     for part in (".change-title", ".change-keys"):
         assert texts(page, part) == texts(before, part)[:3]
