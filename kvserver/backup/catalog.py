@@ -183,6 +183,12 @@ class Period:
         return [snapshot for series in self.series for snapshot in series.snapshots]
 
     @property
+    def has_first_snapshot(self) -> bool:
+        """Whether no earlier snapshot has expired or gone missing."""
+        origin = self.series[0].origin
+        return self.snapshots[0].index == 0 and origin is not None and not origin.parent
+
+    @property
     def problem(self) -> str:
         return "; ".join(problem for series in self.series for problem in series.problems)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from kvserver.backup import format
-from kvserver.backup.catalog import Catalog, Period, read_catalog
+from kvserver.backup.catalog import Catalog, Moment, Period, read_catalog
 from kvserver.backup.coverage import coverage_of, intact_snapshots
 from kvserver.backup.errors import Damaged, TargetError
 from kvserver.backup.format import Loss, Point, StoredSnapshot
@@ -61,12 +61,17 @@ class Stretch:
                 if file.last > self.until:
                     break
                 ends[file.name] = Point(file.last - 1, 0)
-            losses += [Loss(series, ends[name], name) for name in ends if _is_damaged(target, name)]
+            losses += [Loss(series, ends[name], name) for name in ends if is_damaged(target, name)]
+        point = Point.at(snapshot.revision, snapshot.time)
+        [own] = (series for series in self.period.series if series.name == snapshot.series)
+        try:
+            Moment(self.period, snapshot, point.revision, point.time, (), own, point).users_files()
+        except Damaged:
+            losses.append(Loss(own.name, point, f"{format.USERS}/{own.name}"))
         # Retention deletes a snapshot before its changes. So if the snapshot is still there now,
         # missing changes haven't just expired.
         try:
             if not is_intact(target, snapshot):
-                point = Point.at(snapshot.revision, snapshot.time)
                 losses.append(Loss(snapshot.series, point, snapshot.name))
         except Damaged:
             return []
@@ -76,6 +81,11 @@ class Stretch:
         """Whether `read` would find this loss again if it still existed."""
         if loss.object_name.startswith(format.SNAPSHOTS):
             return loss.object_name == self.snapshot.name
+        if loss.is_of_first_snapshot:
+            is_back = self.period.has_first_snapshot or self.snapshot.time <= loss.end.time
+            return is_back and loss.series in self.series
+        if loss.is_of_users and loss.end.revision:
+            return loss.end == Point.at(self.snapshot.revision, self.snapshot.time)
         is_inside = self.snapshot.revision <= loss.end.revision < self.until
         return loss.series in self.series and (is_inside or loss.is_of_users)
 
@@ -188,7 +198,7 @@ def _stretches(
             is_needed = is_needed and snapshot not in intact
 
 
-def _is_damaged(target: Target, name: str) -> bool:
+def is_damaged(target: Target, name: str) -> bool:
     try:
         format.download(target, name)
     except Damaged:

@@ -77,8 +77,9 @@ def coverage_of(
             losses += period.loss_between(intact[-1], period.last_revision)
     extents: list[Extent] = []
     for period in catalog.periods:
-        earlier = [one.last_revision for one in extents if one.period.timeline == period.timeline]
-        extents += _extents(period, losses, max(earlier, default=0))
+        earlier = [one for one in extents if one.period.timeline == period.timeline]
+        extents += _lost_before(period, losses, earlier[-1].period if earlier else None)
+        extents += _extents(period, losses, max((one.last_revision for one in earlier), default=0))
     return Coverage(extents, losses, _newest_damage(catalog, extents, losses))
 
 
@@ -87,13 +88,23 @@ def intact_snapshots(period: Period, losses: Iterable[Loss]) -> list[StoredSnaps
     return [snapshot for snapshot in period.snapshots if snapshot.name not in damaged]
 
 
+def _lost_before(period: Period, losses: Sequence[Loss], previous: Period | None) -> list[Extent]:
+    """Return the time that missing snapshots would restore between `previous` and `period`."""
+    after = previous.series[-1].name if previous else ""
+    times = [
+        loss.end.time
+        for loss in losses
+        if loss.is_of_first_snapshot and after < loss.series <= period.series[-1].name
+        if format.timeline_of(loss.series) == period.timeline and loss.end.time < period.start
+    ]
+    return [Extent(period, min(times), period.start, 0, 0, is_lost=True)] if times else []
+
+
 def _extents(period: Period, losses: Sequence[Loss], earlier_revision: int) -> Iterator[Extent]:
     """Divide a period at its losses. `earlier_revision` is where the earlier periods end."""
     names = {series.name for series in period.series}
     ends = sorted(loss.end for loss in losses if loss.series in names and loss.ends_changes)
     first = period.snapshots[0]
-    if ends and ends[0].revision == 0 and ends[0].time < period.start:
-        yield Extent(period, ends[0].time, period.start, 0, 0, is_lost=True)
     # A restore takes a revision from the history in a snapshot only if no earlier period has it.
     first_revision = min(max(period.first_revision, earlier_revision + 1), first.revision)
     reached = Point.at(first_revision - 1, period.start)

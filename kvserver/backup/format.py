@@ -260,8 +260,7 @@ class Head:
     """A lower bound of the cluster's Raft index minus its revision, at `time`. This difference
     falls only in a restore, so a lower value later proves a restore."""
     has_snapshot: bool = False
-    """Whether `revision` could be restored from a stored snapshot and the later changes, at the
-    time when this head was written."""
+    """Whether the series has ever been restorable from a stored snapshot and the later changes."""
     is_stopped: bool = False
     """Whether the runner has shut down cleanly."""
     unread_revision: int = 0
@@ -467,7 +466,13 @@ class Loss(NamedTuple):
     def is_of_users(self) -> bool:
         return self.object_name.startswith(USERS)
 
+    @property
+    def is_of_first_snapshot(self) -> bool:
+        return not (self.object_name or self.end.revision)
+
     def __str__(self) -> str:
+        if self.is_of_users:
+            return f"{self.object_name} is damaged, so a restore may lack passwords and roles"
         if self.object_name:
             return f"{self.object_name} is damaged"
         if not self.end.revision:

@@ -14,6 +14,9 @@ that proves nothing, by downloading a snapshot. The outcomes are:
      again counts as lost, because applications also refill an emptied cluster.
 3. Otherwise a new timeline begins. Retention keeps the last state of the old timeline.
 
+If the backup's newest state is damaged, the same rules apply to its readable parts, but the series
+always begins a new period. The cluster's own records stand in for the unreadable revisions.
+
 A cluster with another ID is accepted only if --restored-from names the old ID, and the cluster's
 Raft log proves a restore. The rule is strict because, from then on, a restore of the newest state
 ignores all timelines with the old ID.
@@ -23,19 +26,23 @@ The terms are defined in `__init__.py`.
 
 from __future__ import annotations
 
+import heapq
 import logging
 import struct
-from contextlib import suppress
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import BinaryIO, NamedTuple
 
 from kvserver.backup import format
-from kvserver.backup.catalog import Catalog, Period, Series
+from kvserver.backup.catalog import Catalog, Moment, Period, Series
+from kvserver.backup.checks import is_damaged, is_intact
 from kvserver.backup.errors import Damaged, ForeignBackup
-from kvserver.backup.format import StoredSnapshot
-from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
-from kvserver.backup.restore import hash_kv, open_state
+from kvserver.backup.format import ChangesFile, Head, StoredSnapshot
+from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample, digest_of, encoded
+from kvserver.backup.restore import State, hash_kv, open_state, records_of
 from kvserver.backup.source import Source
 from kvserver.backup.target import Target, temporary_file, temporary_space
 from kvserver.backup.users import Users
@@ -53,6 +60,11 @@ OTHER_DATA = "the cluster had other data than the backup, as after a restore or 
 KEYS_GONE = "at least half of the keys were deleted while the backup wasn't recording"
 DAMAGED = "the backup's newest state was damaged"
 RESTORED = "the cluster was restored"
+COMPARED_FILES_MAX = 1000
+"""How many of a damaged backup's last files of changes are compared. No backup runs meanwhile."""
+
+Record = tuple[bytes, kv_pb2.KeyValue]
+"""A position (an encoded revision), and what the cluster has stored there."""
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +98,10 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
 
     Raises `ForeignBackup` if the target belongs to another cluster, and another `BackupError` or
     `CallFailed` if the backup or the cluster can't be read."""
+    after = catalog.newest().series[-1].name if catalog.periods else ""
+    cut_off = [series for series in catalog.cut_off if series.name > after]
+    if cut_off and format.cluster_of(cut_off[-1].name) == sample.cluster_id:
+        return _place_after_damage(source, catalog, cut_off[-1], sample)
     if not catalog.periods:
         return Place(catalog.next_number)
     period = catalog.newest()
@@ -97,14 +113,18 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     if sample.revision < period.last_revision:
         return Place(catalog.next_number, reason=OTHER_DATA)
     comparison = _compare_cluster(source, period, sample)
-    if reason := _why_timeline_ends(catalog, sample, comparison):
-        return Place(catalog.next_number, reason=reason)
+    last = period.series[-1]
+    if comparison.is_damaged:
+        return _place_after_damage(source, catalog, last, sample)
+    if comparison.is_compacted and _has_log_gone_back(last, sample):
+        return Place(catalog.next_number, reason=OTHER_DATA)
+    if comparison.why_timeline_ends:
+        return Place(catalog.next_number, reason=comparison.why_timeline_ends)
     if comparison.is_compacted:
         reason = f"the cluster has compacted the changes after revision {period.last_revision}"
         return Place(period.timeline, reason=reason)
     if _is_clock_in_doubt(catalog, sample.answered):
         return Place(period.timeline, reason="the clock was set")
-    last = period.series[-1]
     return Place(period.timeline, last if last.origin else None)
 
 
@@ -138,18 +158,24 @@ def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparis
         return compare(source.download(file, sample.revision), file, period)
 
 
-def _why_timeline_ends(catalog: Catalog, sample: Sample, comparison: Comparison) -> str:
-    """Return why the cluster doesn't continue the newest timeline, or "" if it does."""
-    period = catalog.newest()
-    last = period.series[-1]
-    if comparison.is_compacted and _has_log_gone_back(last, sample):
-        return OTHER_DATA
-    if comparison.why_timeline_ends:
-        return comparison.why_timeline_ends
-    for series in catalog.cut_off:
-        if series.name > last.name and format.timeline_of(series.name) == period.timeline:
-            return "an object that the last changes need was missing"
-    return ""
+def _place_after_damage(source: Source, catalog: Catalog, last: Series, sample: Sample) -> Place:
+    """Return where the next series belongs if the end of the `last` series can't be restored."""
+    timeline = format.timeline_of(last.name)
+    if _knows_log(last.head) and _has_log_gone_back(last, sample):
+        reason = OTHER_DATA
+    else:
+        with temporary_file() as file:
+            snapshot = source.download(file, sample.revision)
+            comparison = _compare_remains(snapshot, file, catalog.of_timeline(timeline), last)
+        reason = comparison.why_timeline_ends
+    if not reason:
+        return Place(timeline, reason=DAMAGED)
+    return Place(catalog.next_number, reason=reason if catalog.periods else "")
+
+
+def _knows_log(head: Head) -> bool:
+    """False for a head that was derived from other files, because it is damaged or missing."""
+    return head.surplus_min != Head().surplus_min
 
 
 def _has_log_gone_back(series: Series, sample: Sample) -> bool:
@@ -216,7 +242,7 @@ class Comparison(NamedTuple):
     """The result of comparing a cluster with the newest state of its backup."""
 
     is_damaged: bool = False
-    """The backup is damaged, so no keys were compared."""
+    """The backup is too damaged for a comparison."""
     differs: bool = False
     """The cluster never had the backup's state."""
     has_new_log: bool = False
@@ -242,39 +268,132 @@ class Comparison(NamedTuple):
 
 
 def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Comparison:
-    """Compare the keys at a period's last revision with those in a cluster's snapshot.
-
-    If the snapshot doesn't have that revision, compare only those of its current keys that were
-    created by then. Raises `BackupError`."""
+    """Compare a cluster's snapshot with a period's last revision. Raises `BackupError`."""
     last = period.last_revision
-    is_readable = snapshot.compact_revision <= last <= snapshot.revision
     image = SnapshotFile("", file.fileno()).image
-    with temporary_space(), key_table() as live, key_table() as stored:
-        for position, record in chain.from_iterable(dict(image.tables())[KEY.encode()]):
+    try:
+        with temporary_space(), open_state(period.at_revision(last)) as state:
+            comparison = _compare_keys(snapshot, image, state.history(), last)
+            return comparison._replace(has_new_log=_has_new_log(snapshot, image, state))
+    except Damaged:
+        return Comparison(is_damaged=True, differs=snapshot.revision < last)
+
+
+def _compare_remains(
+    snapshot: StoredSnapshot, file: BinaryIO, timeline: Catalog, series: Series
+) -> Comparison:
+    """Compare a cluster's snapshot with the readable parts of a timeline that ends with `series`:
+    its last intact snapshot, the intact changes after that, and the digest in the head."""
+    target = timeline.target
+    last = series.end.revision
+    head = series.head
+    image = SnapshotFile("", file.fileno()).image
+    base = next((one for one in reversed(timeline.snapshots) if is_intact(target, one)), None)
+    files, holes = _readable_changes(timeline, base.revision if base else 0, last)
+    histories = [
+        (record for record in _history(image) if _is_in(holes, main_of(record[0]))),
+        _history_in(target, files, last),
+    ]
+    is_restored = False
+    with temporary_space(), ExitStack() as stack:
+        if base:
+            period = Period(target, (timeline.series[base.series],))
+            state = stack.enter_context(open_state(Moment(period, base, base.revision, base.time)))
+            histories.append(state.history())
+            is_restored = _has_new_log(snapshot, image, state)
+        history = heapq.merge(*histories, key=lambda record: record[0])
+        comparison = _compare_keys(snapshot, image, history, last, holes)
+    has_digest = bool(head.digest) and snapshot.compact_revision < head.revision
+    if is_restored or (has_digest and _digest_at(image, head.revision) != head.digest):
+        return Comparison(differs=True)
+    is_shown = has_digest or not (comparison.is_compacted or _is_in(holes, last))
+    is_assumed = base or (_knows_log(head) and (files or snapshot.revision == last))
+    return comparison._replace(is_damaged=not (is_shown or is_assumed))
+
+
+def _readable_changes(
+    timeline: Catalog, reached: int, last: int
+) -> tuple[list[tuple[ChangesFile, int]], list[range]]:
+    """Return the intact files of changes after the revision `reached`, each with its first new
+    revision, and the *holes*: the revisions up to `last` that those files lack."""
+    target = timeline.target
+    listed = (format.list_changes(target, name, reached) for name in timeline.series)
+    files = []
+    holes = []
+    for file in deque(chain.from_iterable(listed), COMPARED_FILES_MAX):
+        if reached < file.last and file.first <= last and not is_damaged(target, file.name):
+            files.append((file, reached + 1))
+            holes.append(range(reached + 1, file.first))
+            reached = file.last
+    return files, [hole for hole in (*holes, range(reached + 1, last + 1)) if hole]
+
+
+def _is_in(holes: Sequence[range], revision: int) -> bool:
+    return any(revision in hole for hole in holes)
+
+
+def _history(image: Image) -> Iterator[Record]:
+    for position, record in chain.from_iterable(dict(image.tables())[KEY.encode()]):
+        yield position, kv_pb2.KeyValue.FromString(record)
+
+
+def _history_in(
+    target: Target, files: Iterable[tuple[ChangesFile, int]], last: int
+) -> Iterator[Record]:
+    for file, first in files:
+        for position, record in records_of(format.read_changes(target, file).events, first, last):
+            yield position, kv_pb2.KeyValue.FromString(record)
+
+
+def _digest_at(image: Image, revision: int) -> str:
+    """Return the digest of the events that a watch sends for a revision."""
+    events = []
+    for position, kv in _history(image):
+        if main_of(position) == revision:
+            kv.mod_revision = revision  # a tombstone has only its key
+            events.append(kv_pb2.Event(type="DELETE" if is_tombstone(position) else "PUT", kv=kv))
+    return digest_of(encoded(events))
+
+
+def _compare_keys(
+    snapshot: StoredSnapshot,
+    image: Image,
+    history: Iterable[Record],
+    last: int,
+    holes: Sequence[range] = (),
+) -> Comparison:
+    """Compare the keys at the end of a backup's `history`, which is the revision `last`, with those
+    in a cluster's snapshot. The history may lack what the cluster has compacted in the `holes`.
+
+    If the snapshot doesn't have `last`, compare only those of its current keys that were created by
+    then."""
+    is_readable = snapshot.compact_revision <= last <= snapshot.revision
+    is_whole = all(hole.start > snapshot.compact_revision for hole in holes)
+    with key_table() as live, key_table() as stored:
+        for position, kv in _history(image):
             if not is_readable or main_of(position) <= last:
-                kv = kv_pb2.KeyValue.FromString(record)
                 live.set(kv.key, _summary(position, kv) if kv.create_revision <= last else None)
-        try:
-            with open_state(period.at_revision(last)) as state:
-                revisions = snapshot.revision - state.moment.snapshot.revision
-                entries = _raft_index(image) - _raft_index(state.image)
-                for position, kv in state.history():
-                    stored.set(kv.key, _summary(position, kv))
-        except Damaged:
-            return Comparison(is_damaged=True, differs=snapshot.revision < last)
-        differs = is_readable and live.count() != stored.count()
+        for position, kv in history:
+            stored.set(kv.key, _summary(position, kv))
+        differs = is_readable and is_whole and live.count() != stored.count()
         for key, live_summary in live.items():
-            if _contradicts(live_summary, stored.get(key), last):
+            created, modified, _, _ = SUMMARY.unpack(live_summary)
+            is_unknown = modified > last and _is_in(holes, created)
+            if not is_unknown and _contradicts(live_summary, stored.get(key), last):
                 differs = True
-        lacks_many_keys = _lacks_many_keys(stored, live)
-    return Comparison(
-        differs=differs or snapshot.revision < last,
-        # `entries` can be negative if the snapshot comes from a lagging member. Without new
-        # revisions, that doesn't prove a restore.
-        has_new_log=revisions > max(entries, 0),
-        is_compacted=snapshot.compact_revision > last,
-        lacks_many_keys=lacks_many_keys,
-    )
+        return Comparison(
+            differs=differs or snapshot.revision < last,
+            is_compacted=snapshot.compact_revision > last,
+            lacks_many_keys=_lacks_many_keys(stored, live),
+        )
+
+
+def _has_new_log(snapshot: StoredSnapshot, image: Image, state: State) -> bool:
+    revisions = snapshot.revision - state.moment.snapshot.revision
+    entries = _raft_index(image) - _raft_index(state.image)
+    # `entries` can be negative if the snapshot comes from a lagging member. Without new revisions,
+    # that doesn't prove a restore.
+    return revisions > max(entries, 0)
 
 
 def _contradicts(live_summary: bytes, stored_summary: bytes | None, last_revision: int) -> bool:

@@ -314,7 +314,7 @@ class State:
             self._room.check()
             for lease, ttl in changes.ttl_seconds.items():
                 self._ttls.setdefault(lease, set()).add(ttl)
-            yield list(_records(changes.events, reached + 1, last))
+            yield list(records_of(changes.events, reached + 1, last))
             reached = file.last
 
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
@@ -428,6 +428,8 @@ class State:
         version. The time of a change is approximate, so several `changes` may fit the moment."""
         moment = self.moment
         stored = users_in(self.image)
+        if stored.version <= NO_USERS and _has_no_users_after(moment):
+            return stored
         try:
             changes, files = moment.users_files()
             copy_files = copies_around(changes, files)
@@ -495,6 +497,17 @@ class State:
         return users
 
 
+def _has_no_users_after(moment: Moment) -> bool:
+    """Whether the names of the users files show that the cluster still had never had a user after
+    `moment`. The other users files then don't matter."""
+    return any(
+        file.state.version == NO_USERS and not file.is_copy and file.until >= moment.point
+        for series in moment.period.series
+        if moment.series and series.name >= moment.series.name
+        for file in format.list_users(moment.target, series.name)
+    )
+
+
 def copies_around(changes: list[UsersFile], files: list[UsersFile]) -> list[UsersFile]:
     """Return the `files` that hold a full copy of the users from around the time of `changes`.
 
@@ -514,7 +527,7 @@ def _abbreviated_list(names: list[str]) -> str:
     return ", ".join(names[:LISTED_NAMES_MAX] + more)
 
 
-def _records(events: Iterable[kv_pb2.Event], first: int, last: int) -> Iterator[Pair]:
+def records_of(events: Iterable[kv_pb2.Event], first: int, last: int) -> Iterator[Pair]:
     """Convert the events of the revisions `first` to `last` to records (spec/kv.md X1). An event's
     position in its revision is its sub-revision (spec/watch.md V3)."""
     for main, group in groupby(events, key=lambda event: event.kv.mod_revision):

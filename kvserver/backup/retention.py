@@ -1,7 +1,8 @@
 """Deletes the expired parts of a backup, and whole timelines on request.
 
 `apply_retention` first deletes expired snapshots, then the objects that only those snapshots
-needed. It skips a timeline in which it finds a needed object missing or damaged.
+needed. It skips a timeline in which it finds a needed object missing or damaged. A missing snapshot
+looks like an expired one to a check, so retention also notes that loss.
 
 The terms are defined in `__init__.py`."""
 
@@ -10,15 +11,16 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import pairwise
 
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
-from kvserver.backup.checks import is_intact
-from kvserver.backup.errors import Damaged, NotRestorable
-from kvserver.backup.format import StoredSnapshot, UsersFile, time_text
+from kvserver.backup.checks import is_intact, note_losses
+from kvserver.backup.errors import Damaged, NotRestorable, TargetError
+from kvserver.backup.format import Loss, Point, StoredSnapshot, UsersFile, time_text
 from kvserver.backup.target import PARTIAL, Target
 from kvserver.errors import BackupError
 
@@ -59,30 +61,46 @@ def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
     return latest
 
 
-def _protected_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
+def _protected_timelines(
+    catalog: Catalog, is_recent: Callable[[str], bool]
+) -> tuple[set[int], list[Loss]]:
     """Return the timelines whose recent or last changes can't be restored because an object is
-    missing.
+    missing, and a loss for each missing snapshot that another snapshot follows.
 
     Retention deletes nothing of these timelines: if the object is put back, a restore may need any
     of their other objects."""
     protected = set()
-    for series in catalog.cut_off:
-        timeline = format.timeline_of(series.name)
-        later = (period for period in catalog.periods if period.series[-1].name > series.name)
-        if is_recent(series.name) or all(period.timeline != timeline for period in later):
+    losses = []
+    cut_off = {series.name: series for series in catalog.cut_off}
+    for name, series in cut_off.items():
+        timeline = format.timeline_of(name)
+        later = (period for period in catalog.periods if period.series[-1].name > name)
+        is_last = all(period.timeline != timeline for period in later)
+        if is_recent(name) or is_last:
             protected.add(timeline)
+        if series.origin and series.origin.parent not in cut_off and not is_last:
+            losses.append(Loss(name, Point.at(0, series.start)))
     for period in catalog.periods:
         series = period.series[0]
         first = period.snapshots[0]
-        never_had_earlier_snapshot = first.index == 0 and series.origin and not series.origin.parent
         # When retention deletes a snapshot, it also deletes the changes up to the next snapshot,
         # except the last change of users. If more is left, an earlier snapshot has gone missing.
-        if is_recent(first.name) and series.head.revision and not never_had_earlier_snapshot:
+        if is_recent(first.name) and series.head.revision and not period.has_first_snapshot:
             changes = next(format.list_changes(catalog.target, series.name), None)
             users = _user_changes_before(catalog.target, series.name, first.revision)
-            if (changes and changes.last <= first.revision) or len(users) > 1:
+            if len(users) > 1 or (series.origin and series.origin.parent in cut_off):
                 protected.add(period.timeline)
-    return protected
+            if changes and changes.last <= first.revision:
+                protected.add(period.timeline)
+                if series.origin:
+                    losses.append(Loss(series.name, Point(0, changes.first_time_ms)))
+    return protected, [loss for loss in losses if format.timeline_of(loss.series) in protected]
+
+
+def _note_missing_snapshots(target: Target, losses: list[Loss], now: float) -> None:
+    with suppress(TargetError):  # a full target needs the retention most
+        noted = {loss.series for loss in format.list_losses(target) if loss.is_of_first_snapshot}
+        note_losses(target, [loss for loss in losses if loss.series not in noted], now)
 
 
 @lru_cache
@@ -122,7 +140,9 @@ def apply_retention(
         needed &= set(catalog.snapshots[-retention.snapshots :])
     last_periods = {period.timeline: period for period in catalog.periods}
     needed.update(period.snapshots[-1] for period in last_periods.values())
-    protected = _protected_timelines(catalog, is_recent)
+    protected, losses = _protected_timelines(catalog, is_recent)
+    if losses:
+        _note_missing_snapshots(target, losses, now)
     old = [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
     expiring = {format.timeline_of(snapshot.series) for snapshot in old}
     for timeline in protected & expiring:
@@ -153,7 +173,7 @@ def apply_retention(
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
         log.info("deleted the snapshot of revision %d from %s", snapshot.revision, when)
-    _delete_unneeded_objects(catalog, old, protected, now)
+    _delete_unneeded_objects(catalog, old, protected, now, retention.seconds)
     return old
 
 
@@ -184,29 +204,32 @@ def _kept_after_deleted(
 
 
 def _delete_unneeded_objects(
-    catalog: Catalog, deleted: list[StoredSnapshot], protected: set[int], now: float
+    catalog: Catalog, deleted: list[StoredSnapshot], protected: set[int], now: float, seconds: float
 ) -> None:
     """Delete abandoned objects, and the objects that only the `deleted` snapshots needed. The
-    `protected` timelines are skipped."""
+    `protected` timelines are skipped. What is younger than `seconds` goes only with a deleted
+    snapshot, because a missing snapshot may need it."""
     target = catalog.target
     remaining: dict[str, Series] = {}
     for name, series in catalog.series.items():
         if format.timeline_of(name) not in protected:
             kept = tuple(snapshot for snapshot in series.snapshots if snapshot not in deleted)
             remaining[name] = replace(series, snapshots=kept)
-    # For each series: the revision and compact revision of the oldest snapshot that needs it.
-    needed_after: dict[str, tuple[int, int]] = {}
+    oldest_needing: dict[str, StoredSnapshot] = {}  # by the name of the series that it needs
     for period in catalog_of(target, remaining).periods:
+        first = period.snapshots[0]
         for series in period.series:
-            first = period.snapshots[0].revision, period.snapshots[0].compact_revision
-            needed_after[series.name] = min(first, needed_after.get(series.name, first))
+            oldest_needing[series.name] = min(first, oldest_needing.get(series.name, first))
     was_restorable = catalog.usable
+    were_first = {period.snapshots[0] for period in catalog.periods}
+    abandoned_before = now - max(ABANDONED_SECONDS, seconds)
     for name, series in remaining.items():
-        is_abandoned = series.head.time < now - ABANDONED_SECONDS and not series.problems
-        if name in needed_after:
-            _delete_before(target, name, *needed_after[name])
+        is_abandoned = series.head.time < abandoned_before and not series.problems
+        if oldest := oldest_needing.get(name):
+            if oldest not in were_first or oldest.time < now - seconds:
+                _delete_before(target, name, oldest.revision, oldest.compact_revision)
             if any(snapshot.series == name for snapshot in deleted):
-                _delete_losses(target, name, before=needed_after[name][0])
+                _delete_losses(target, name, before=oldest.revision)
         elif name in was_restorable or is_abandoned:
             delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
@@ -303,7 +326,7 @@ def _delete_index(target: Target, series: str, revision: float) -> None:
 
 def _delete_losses(target: Target, series: str, before: float) -> None:
     for loss in format.list_losses(target):
-        is_needed = loss.is_of_users and before < math.inf
+        is_needed = loss.is_of_users and not loss.end.revision and before < math.inf
         if loss.series == series and loss.end.revision < before and not is_needed:
             target.delete(loss.name)
 

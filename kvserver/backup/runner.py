@@ -21,7 +21,7 @@ from itertools import pairwise
 
 from kvserver.backup import format, lineage
 from kvserver.backup.catalog import Catalog, read_catalog
-from kvserver.backup.checks import Checker, note_losses
+from kvserver.backup.checks import Checker, losses_around, note_losses
 from kvserver.backup.coverage import coverage_of
 from kvserver.backup.errors import Damaged, ForeignBackup, NotInitialized, TargetError
 from kvserver.backup.initialization import is_initialized
@@ -223,9 +223,11 @@ class Runner:
             raise
 
     async def _note_gap(self, catalog: Catalog, place: lineage.Place) -> None:
-        losses = (await in_thread(coverage_of, catalog)).losses
+        losses = list((await in_thread(coverage_of, catalog)).losses)
+        if place.reason == lineage.DAMAGED and catalog.periods:
+            losses += await in_thread(list, losses_around(catalog, catalog.newest().last_revision))
         await in_thread(note_losses, self.target, losses, self.source.clock.wall())
-        if place.timeline == catalog.newest().timeline:
+        if place.timeline < catalog.next_number:
             log.warning("continuing with a new snapshot, because %s", place.reason)
         else:
             self._leases.give_up()

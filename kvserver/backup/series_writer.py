@@ -93,6 +93,8 @@ class SeriesWriter:
         self._storing_users = asyncio.Lock()
         """Keeps the uploads of users files in order."""
         self._has_snapshot = False
+        self._snapshot_count = 0
+        """Includes the snapshots that have gone missing, whose indexes must not be used again."""
         self._is_storing_snapshot = False
         self._unstored_compactions: deque[Compaction] = deque()
         self._member_ids: set[int] = set()
@@ -351,9 +353,9 @@ class SeriesWriter:
             if SNAPSHOT_AGE_SECONDS_MIN < age_seconds < self._policy.snapshot_seconds:
                 return self._policy.snapshot_seconds - age_seconds
         own_series = series.get(self._origin.series)
-        index = 0
+        index = self._snapshot_count
         if own_series and own_series.snapshots:
-            index = own_series.snapshots[-1].index + 1
+            index = max(index, own_series.snapshots[-1].index + 1)
         await self._snapshot(index=index)
         if is_healing:
             self._progress.healings.append(self._clock.monotonic())
@@ -443,6 +445,8 @@ class SeriesWriter:
         finally:
             self._is_storing_snapshot = False
         self._has_snapshot = True
+        self._snapshot_count = snapshot.index + 1
+        self._progress.timelines = max(self._progress.timelines, 1)
         self._progress.snapshot_time = snapshot.time
         log.info("stored a snapshot of revision %d", snapshot.revision)
 
@@ -573,7 +577,7 @@ class SeriesWriter:
         head = replace(
             head,
             users_files=self._users.stored_count,
-            has_snapshot=self._has_snapshot,
+            has_snapshot=self._has_snapshot or self._head.has_snapshot,
             unread_revision=unread_revision,
         )
         if head != self._head:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,6 +19,7 @@ from kvserver.backup import (
     TargetError,
     coverage_of,
     format,
+    init_backup,
     open_target,
     read_catalog,
     read_keys,
@@ -25,8 +27,8 @@ from kvserver.backup import (
 from kvserver.backup.checks import DAY_SECONDS, RETRY_SECONDS_MAX, WEEK_SECONDS
 from kvserver.backup.series_writer import HEALINGS_MAX
 from kvserver.backup.threads import in_thread
-from tests.backup.fakes import FakeClock, FakeTarget
-from tests.backup.helpers import write_series
+from tests.backup.fakes import Data, FakeClock, FakeTarget
+from tests.backup.helpers import restored_users, write_series
 from tests.backup.world import ALL, POLICY, SETTLE_SECONDS, World
 
 pytestmark = pytest.mark.integration
@@ -79,35 +81,137 @@ def assert_restores(world: World, catalog: Catalog, extent: Extent) -> None:
             assert read_keys(moment, ALL) == kvs_at[moment.revision]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(8))
 def test_after_random_damage_all_that_is_called_restorable_restores(world: World, seed: int):
     rng = world.loop.rng
     rng.seed(seed)
-    restart(world, snapshot_seconds=50)
+    keep_seconds = rng.choice((150, 1000))
+    policy = {"snapshot_seconds": rng.choice((50, 500)), "retention": Retention(keep_seconds)}
+    restart(world, **policy)
+    intact: dict[str, bytes] = {}
+    claimed: list[Extent] = []
     for _ in range(2):
         for _ in range(14):
             action = rng.choice(["put"] * 8 + ["password", "restart"])
-            if action == "restart" and not format.list_losses(world.target):
-                restart(world, snapshot_seconds=50)
+            if action == "restart":
+                restart(world, **policy)
             elif action == "password":
                 world.cluster.set_password()
             else:
                 world.cluster.put(b"k%d" % rng.randrange(4))
             world.wait(rng.choice((0.1, 1, 3, 12)))
+        is_stopped = rng.random() < 0.5
+        if is_stopped:
+            world.stop()
+        claimed += coverage_of(world.catalog()).restorable
         folders = ("changes", "changes", "snapshots", "snapshots", "users", "heads", "index")
         for folder in rng.sample(folders, 3):
             if names := names_in(world.objects, folder):
                 name = rng.choice([names[-1], rng.choice(names)])
+                if folder != "heads" or is_stopped or name != names[-1]:  # else it is rewritten
+                    intact.setdefault(name, world.objects[name])
                 damage(world.objects, name, rng.choice(("overwrite", "truncate", "remove")))
-        stored = {name for name in world.objects if not name.startswith("losses")}
+        if is_stopped:
+            world.start()
         world.wait(CHECK_SECONDS + SETTLE_SECONDS)
         world.settle()  # this restores the present
-        assert stored <= world.objects.keys()
         catalog = world.catalog()
         coverage = coverage_of(catalog)
-        assert not coverage.damage and len(catalog.candidates) == 1
+        assert not coverage.damage and catalog.find().period.timeline == 1
         for extent in coverage.restorable:
             assert_restores(world, catalog, extent)
+
+    world.stop()
+    world.objects |= intact
+    catalog = world.catalog()
+    kvs_at = {data.revision: data.kvs for _, data in world.cluster.past}
+    for extent in claimed:
+        start = max(extent.start, world.loop.clock.wall() - keep_seconds)
+        for time in range(math.ceil(start), int(extent.end), 3):
+            moment = catalog.find(time=time)
+            assert read_keys(moment, ALL) == kvs_at[moment.revision]
+
+
+def write_keys(world: World, count: int = 4) -> None:
+    for number in range(count):
+        world.cluster.put(b"k%d" % number)
+        world.wait(3)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("snapshots", [1, 2])
+def test_missing_first_snapshot_is_reported_until_it_is_put_back(
+    world: World, snapshots: int, is_stopped: bool, caplog
+) -> None:
+    world.stop()
+    world.objects.clear()
+    init_backup(FakeTarget(world.objects))
+    world.policy = replace(POLICY, snapshot_seconds=200, retention=Retention(WEEK_SECONDS))
+    world.start()
+    world.wait(5)
+    write_keys(world)
+    time, kvs = world.loop.clock.wall(), world.cluster.data.kvs
+    world.wait(200 * snapshots - 190)
+    if is_stopped:
+        world.stop()
+    name = names_in(world.objects, "snapshots")[0]
+    snapshot = world.objects.pop(name)
+    if is_stopped:
+        world.start()
+    world.settle()
+    [lost] = [extent for extent in coverage_of(world.catalog()).extents if extent.is_lost]
+    assert lost.start < time < lost.end and format.time_text(lost.start) in caplog.text
+    assert world.running[-1][0].progress.timelines == 1
+
+    world.objects[name] = snapshot
+    world.settle()
+    assert read_keys(world.catalog().find(time=time), ALL) == kvs
+    assert not coverage_of(world.catalog()).losses
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("cluster", ["same", "restored", "rolled back", "emptied"])
+@pytest.mark.parametrize("folder", ["changes", "snapshots"])
+def test_damage_at_a_start_begins_a_timeline_only_for_other_data(
+    world: World, folder: str, cluster: str, is_compacted: bool
+) -> None:
+    write_keys(world, 2)
+    early = world.cluster.data
+    write_keys(world)
+    world.stop()
+    damage(world.objects, names_in(world.objects, folder)[-1])
+    if cluster != "same":
+        world.cluster.restore(Data() if cluster == "emptied" else early)
+    if cluster != "restored":
+        world.cluster.append_entries(5)  # the Raft log shows nothing
+    for number in range(9):
+        world.cluster.put(b"new%d" % number)
+    if is_compacted:
+        world.cluster.change(compacted=world.cluster.data.revision)
+    world.start()
+    world.settle()
+    catalog = world.catalog()
+    assert len(catalog.candidates) == (1 if cluster == "same" else 2)
+    assert "can't be restored" in coverage_of(catalog).lost_text
+
+
+@pytest.mark.parametrize("how", ["overwrite", "remove"])
+@pytest.mark.parametrize("has_users", [False, True])
+def test_lost_users_are_reported_and_lock_only_a_cluster_with_users(
+    world: World, has_users: bool, how: str, caplog
+) -> None:
+    world.stop()
+    world.objects.clear()
+    init_backup(FakeTarget(world.objects))
+    world.cluster.change(auth_revision=2 if has_users else 1)
+    world.start()
+    write_keys(world)
+    time = world.loop.clock.wall() - 5
+    for name in names_in(world.objects, "users"):
+        damage(world.objects, name, how)
+    world.wait(CHECK_SECONDS + SETTLE_SECONDS)
+    is_enabled, _, _ = restored_users(world.catalog().find(time=time))
+    assert is_enabled == has_users and "passwords and roles" in caplog.text
 
 
 @pytest.mark.parametrize("how", ["overwrite", "truncate", "remove"])

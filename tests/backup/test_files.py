@@ -559,7 +559,7 @@ def test_retention_loses_nothing_while_any_object_is_away(tmp_path, seconds, las
         target.delete(name)
         apply_retention(target, Retention(seconds), now)
         target.write(name, io.BytesIO(data))
-        assert files_in(tmp_path) == complete, name
+        assert files_in(tmp_path).items() >= complete.items(), name
 
 
 def test_damage_holds_retention_until_it_is_old_unless_it_is_the_last_state(target, tmp_path):

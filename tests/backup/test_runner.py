@@ -227,13 +227,18 @@ def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_pa
     assert "Users" not in restored_users(newest_in(target))[2]
 
 
-def test_damaged_backup_is_followed_by_a_complete_one(client: Client, target) -> None:
+@pytest.mark.parametrize("folder", ["changes", "snapshots"])
+@pytest.mark.parametrize("deletes", [False, True])
+def test_damaged_backup_is_followed_by_a_complete_one(client: Client, target, folder, deletes):
     with backing_up(client, target):
         client.put("k", "v")
-    shutil.rmtree(Path(target.url, "changes"))
+        if deletes:
+            client.delete("k")
+    shutil.rmtree(Path(target.url, folder))
+    client.put("later", "v")
     with backing_up(client, target):
         pass
-    assert_equal(client, newest_in(target))
+    assert_equal(client, read_catalog(target).find())
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])
@@ -857,13 +862,13 @@ def _answers(client: Client) -> bool:
         return False
 
 
-def test_timeline_with_unusable_last_changes_is_not_continued(client: Client, target) -> None:
+def test_unusable_last_changes_begin_a_period(client: Client, target) -> None:
     for number in range(3):
         with backing_up(client, target):
             client.put("k", str(number))
     target.delete(format.list_origins(target)[1].name)
     with backing_up(client, target):
-        assert read_catalog(target).newest().timeline != 1
+        assert [period.timeline for period in read_catalog(target).periods] == [1, 1]
 
 
 @pytest.mark.parametrize("kind", kinds("3.4")[:1])
