@@ -28,7 +28,7 @@ def check_files() -> None:
     idle = []
     for cluster in Cluster.objects.all():
         with suppress(backup.TargetError, OSError):
-            _hand_over_losses(cluster)
+            hand_over_losses(cluster)
             targets = continuous_backup.targets_of(cluster)
             idle += targets[:-1] if ContinuousBackup.of(cluster).is_on else targets
     has_intact = set()
@@ -47,10 +47,12 @@ def check_files() -> None:
                 pass
 
 
-def _hand_over_losses(cluster: Cluster) -> None:
+def hand_over_losses(cluster: Cluster) -> bool:
+    """Note the losses that restores have met in the console's own targets, and return whether there
+    were any. Raises `TargetError` or `OSError`."""
     met = continuous_backup.met_losses(cluster)
     if not met:
-        return
+        return False
     left = []
     if cluster.backup_url:
         left = [loss.name for loss in met if time.time() - loss.found_at < SERVICE_CHECK_SECONDS]
@@ -60,3 +62,4 @@ def _hand_over_losses(cluster: Cluster) -> None:
             backup.note_losses(catalog.target, losses, time.time())
     unchanged = BackupCheck.objects.filter(cluster=cluster, losses=[loss.name for loss in met])
     unchanged.update(losses=left)
+    return True

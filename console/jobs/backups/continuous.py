@@ -6,9 +6,11 @@ run in the process that holds the background lease, a lock in the console's data
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import datetime
 
 from console.backups import snapshot_directory
+from console.backups.checks import hand_over_losses
 from console.backups.continuous_backup import ConnectionRunner
 from console.database.encoding import storable
 from console.encryption import SecretLost
@@ -66,7 +68,11 @@ class ContinuousBackups(Ticker):
             except (SecretLost, ValueError) as error:
                 return f"the connection's settings can't be used: {error}"
             self._runners[version].start()
-        return self._runners[version].progress.error
+        progress = self._runners[version].progress
+        with suppress(TargetError, OSError):
+            if hand_over_losses(row.cluster):
+                progress.is_damage_new = True
+        return progress.error
 
     def _stop_runners(self, versions: Collection[SettingsVersion]) -> None:
         runners = [self._runners.pop(version) for version in versions]

@@ -23,7 +23,7 @@ from console.domain.roles import Role
 from console.jobs import worker
 from console.jobs.backups import snapshot_job
 from console.jobs.scheduler import start_snapshot
-from console.models import ContinuousBackup, Snapshot
+from console.models import BackupCheck, ContinuousBackup, Snapshot
 from console.monitoring.sampler import sampler
 from console.monitoring.scheduled_snapshots import ScheduleState, schedule_state
 from console.pages.backups.forms import (
@@ -83,6 +83,8 @@ def _save_continuous(request: ConsoleRequest, fields: dict[str, Any], changes: s
     was_on = ContinuousBackup.of(request.cluster).is_on
     values = {"is_on": is_on, "keep_days": fields["days"], "error": ""}
     ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
+    if not is_on:  # Clusters shows the result of the last check
+        BackupCheck.objects.filter(cluster=request.cluster).update(continuous_status="off")
     if is_on == was_on:
         action = "change backup retention"
         text = f"Days to keep is now {fields['days']}."

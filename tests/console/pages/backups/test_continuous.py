@@ -436,17 +436,15 @@ def test_missing_changes_of_an_earlier_backup_are_not_shown_as_recorded(
     assert f"download {earlier} moment.db --timeline 1 --rev 4" in recovery.text
 
 
-def test_damage_that_a_restore_meets_is_healed(
-    quick_checks, backups, cluster, as_admin, store, prefix
-) -> None:
+def test_damage_that_a_restore_meets_is_healed(backups, cluster, as_admin, store, prefix) -> None:
     restorable_time(backups, cluster)
     store.put(prefix + b"key", b"1")
     restorable_time(backups, cluster)
     file = max(directory_of(cluster).glob("*/changes/*/0*"))
     file.write_bytes(file.read_bytes()[::-1])
     assert "is damaged" in problem(restore(as_admin, prefix, "now"))
-    assert firing() == {"backup-failed"}
     run_until(backups, lambda: backup_state(cluster).status == "on")
+    assert firing() == {"backup-failed"}
     assert "can't be restored" in fact(as_admin.get(PAGE), "continuous-failure")
     backups.stop()
     store.delete(prefix + b"key")

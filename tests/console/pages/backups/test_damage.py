@@ -66,6 +66,13 @@ def backup_column(browser) -> str:
     return cell(browser.get(reverse("clusters")).text, "Backup")[0]
 
 
+def test_backup_that_was_just_turned_off_is_not_called_continuous(cluster, as_admin) -> None:
+    record(turn_on(cluster), snapshots=[2])
+    assert not firing() and backup_column(as_admin) == "Continuous"
+    as_admin.post(SETTINGS, {"days": "7", "every": "2", "unit": "hours", "keep_count": "3"})
+    assert not ContinuousBackup.of(cluster).is_on and backup_column(as_admin) != "Continuous"
+
+
 def test_damage_that_a_restore_meets_is_shown_at_once_and_alerts(cluster, as_admin) -> None:
     root = record(turn_on(cluster), snapshots=[2])
     assert not firing() and backup_column(as_admin) == "Continuous"
