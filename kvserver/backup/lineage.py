@@ -285,7 +285,7 @@ def _compare_remains(
     """Compare a cluster's snapshot with the readable parts of a timeline that ends with `series`:
     its last intact snapshot, the intact changes after that, and the digest in the head."""
     target = timeline.target
-    last = series.end.revision
+    last = max(one.end.revision for one in timeline.series.values())
     head = series.head
     image = SnapshotFile("", file.fileno()).image
     base = next((one for one in reversed(timeline.snapshots) if is_intact(target, one)), None)
