@@ -38,8 +38,8 @@ def over_quota_text(name: str, size_bytes: int, quota_bytes: int) -> str:
 
 async def check_quota(transport: Transport, learner_id: int, seconds: float) -> None:
     """Raise `CallFailed` if the learner reports a database above its quota. A learner that
-    doesn't respond is refused too, because an etcd leader would promote it. It passes only if this
-    client uses a tunnel, which may lead only to another member."""
+    doesn't respond is refused too, because an etcd leader would promote it. It passes if this
+    client can't reach the leader's URL either, as through a tunnel."""
     listing = rpc.MemberListRequest(linearizable=True)
     listed = await transport.read(lambda stubs: stubs.cluster.MemberList, listing, seconds)
     learner = next((one for one in listed.members if learner_id == one.ID and one.isLearner), None)
@@ -47,15 +47,24 @@ async def check_quota(transport: Transport, learner_id: int, seconds: float) -> 
         return
     with ExitStack() as opened:
         found = await _connect_to_member(transport, opened, listed, learner, seconds)
-    configured = transport.config.endpoints
-    urls = [url for member in listed.members for url in member.clientURLs]
-    is_direct = any(endpoint in configured for endpoint in parsed_urls(urls))
-    if not found and is_direct and MemberUrls(configured, urls).usable(learner.clientURLs):
+    if not found and await _reaches_leaders_url(transport, listed, seconds / 2):
         text = f"{learner.name} doesn't respond at {', '.join(learner.clientURLs)}"
         message = f"{LearnerNotReady.message} ({text})"
         raise CallFailed(Code.FAILED_PRECONDITION, message, "", was_sent=False)
     if found and (text := over_quota_text(learner.name, found[1].dbSize, found[1].dbSizeQuota)):
         raise CallFailed(Code.FAILED_PRECONDITION, f"keydeck: {text}", "", was_sent=False)
+
+
+async def _reaches_leaders_url(
+    transport: Transport, listed: rpc.MemberListResponse, seconds: float
+) -> bool:
+    status = await transport.read(_status, rpc.StatusRequest(), seconds)
+    leader = next((member for member in listed.members if status.leader == member.ID), None)
+    if leader is None:
+        return False
+    with ExitStack() as opened:
+        found = await _connect_to_member(transport, opened, listed, leader, seconds)
+    return found is not None and found[0].endpoint in parsed_urls(leader.clientURLs)
 
 
 async def promote(transport: Transport, request: rpc.MemberPromoteRequest, seconds: float) -> Any:

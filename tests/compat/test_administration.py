@@ -163,7 +163,7 @@ async def test_promotion_finds_the_leader_behind_a_load_balancer(members, learne
             pytest.MonkeyPatch.context() as patch,
         ):
             # On one machine, the leader's own URL would be reachable too.
-            patch.setattr(promotion, "_candidates", lambda *_: {endpoint})
+            patch.setattr(promotion.MemberUrls, "usable", lambda *_: [])
             await asyncio.to_thread(once_ready, lambda: client.promote_member(learner))
         await asyncio.gather(*connections)
 
