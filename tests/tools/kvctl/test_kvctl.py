@@ -318,7 +318,7 @@ def test_import_rejects_a_damaged_export_file(kvctl: Run, done: Done, tmp_path: 
     path.write_text('{"key": "damaged/a", "value": "x"}\n{"key": "damaged/b"')
     result = kvctl("import", str(path), "--yes")
     assert (result.code, result.out) == (3, "")
-    assert result.err.startswith(f"Error: {path}: line 2: invalid JSON")
+    assert result.err.startswith(f"Error: {path}: line 2: the file ends early")
     assert done("get", "damaged/", "--prefix") == ""
 
 
