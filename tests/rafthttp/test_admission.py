@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -195,6 +196,20 @@ def test_old_copy_that_has_marked_itself_does_not_supersede_its_original() -> No
     with pytest.raises(NotAdmitted, match="later data directory"):
         gate.admit(member({2: 20}, generations={2: 1}))
     gate.admit(member({2: 20}))
+
+
+async def test_store_during_a_stop_does_not_write_the_old_generation_again() -> None:
+    gate = Running(DirectoryRecord({1: 10})).gate
+    written = []
+
+    async def save(record: DirectoryRecord) -> None:
+        written.append(record.generation)
+        await asyncio.sleep(0)
+
+    gate._save = save
+    gate.admit(member({2: 20}))
+    await asyncio.gather(gate.begin_generation(), gate.store())
+    assert written[-1] == gate.facts().record.generation == 1
 
 
 def test_gate_keeps_its_own_id_and_an_inherited_one() -> None:

@@ -3,6 +3,7 @@ loop."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Protocol
@@ -66,6 +67,8 @@ class Gate:
         self.membership = membership
         self._clock = clock
         self._save = save
+        self._saving = asyncio.Lock()
+        """Held during each `save`, so that an older record can't overwrite a new generation."""
         self._events = events
         self._is_member = False
         """Once true, it stays true."""
@@ -201,15 +204,16 @@ class Gate:
         if self.stage is not Stage.MEMBER or self._is_superseded or not has_other_voter:
             return False
         number = self._record.generation + 1
-        # Store it before any peer can see it, or a crash would supersede this directory too.
-        while True:
-            old = self._record
-            generations = {**old.generations, self._member_id: number}
-            record = old._replace(generation=number, generations=generations)
-            await self._save(record)
-            if self._record == old:  # otherwise, `store` may have written the old generation again
-                break
-        self._record = self._stored_record = record
+
+        def raised() -> DirectoryRecord:
+            generations = {**self._record.generations, self._member_id: number}
+            return self._record._replace(generation=number, generations=generations)
+
+        async with self._saving:
+            record = raised()
+            await self._save(record)  # before a peer sees it, or a crash would supersede this too
+            self._stored_record = record
+            self._record = raised()  # with what was learned meanwhile
         return True
 
     def note_refill(self, member_id: int) -> None:
@@ -228,9 +232,10 @@ class Gate:
         `OSError`."""
         assert not self._record.generation, "only a refill may end a supersession"
         assert record.generation == record.generations[self._member_id]
-        await self._save(record)
-        learned = self._record
-        self._record = self._stored_record = record
+        async with self._saving:
+            await self._save(record)
+            learned = self._record
+            self._record = self._stored_record = record
         self.learn(DirectoryRecord({}, generations=learned.generations))
 
     # -- the disk
@@ -242,12 +247,14 @@ class Gate:
     async def store(self) -> None:
         """Wait until what was learned so far is on disk, or the write has failed. A full disk must
         not cut the member off, and its peers send everything again after a restart."""
-        if not self.is_stored:
-            record = self._record
-            with suppress(OSError):
-                await self._save(record)
-            self._stored_record = record
+        async with self._saving:
+            if not self.is_stored:
+                record = self._record
+                with suppress(OSError):
+                    await self._save(record)
+                self._stored_record = record
 
     async def store_or_fail(self) -> None:
         """Wait until what was learned so far is on disk. Raises `OSError`."""
-        await self._save(self._record)
+        async with self._saving:
+            await self._save(self._record)
