@@ -1,7 +1,5 @@
 name: System tests
 on:
-  schedule:
-    - cron: "17 2 * * *"
   workflow_dispatch:
 permissions:
   contents: read

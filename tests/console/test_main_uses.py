@@ -37,7 +37,8 @@ def direct(three) -> Iterator[Client]:
 
 def test_admin_browses_keys(admin, direct) -> None:
     direct.put("/app/greeting", "good morning")
-    assert "greeting" in admin.page("/keys?prefix=/app/")
+    assert "greeting" in text_of(admin.page("/keys?prefix=/app/"), "#listing")
+    assert "app" in admin.page("/keys/tree", headers={"HX-Request": "true"})
     assert "good morning" in admin.page("/key?key=/app/greeting")
 
 
@@ -45,7 +46,11 @@ def test_admin_gives_a_new_user_a_new_role(admin, direct) -> None:
     admin.submit("/roles/new", name="readers")
     admin.submit("/users/new", name="reader", signs_in="nothing")
     admin.submit("/user/role?do=grant&user=reader&role=readers")
+    admin.submit("/role/grant?name=readers&kind=read&shape=prefix&key=/app/")
     assert list(direct.get_user("reader").roles) == ["readers"]
+    assert [permission.key for permission in direct.get_role("readers").perm] == [b"/app/"]
+    assert "reader" in text_of(admin.page("/users"), "main")
+    assert "readers" in text_of(admin.page("/roles"), "main")
 
 
 def test_open_overview_shows_that_a_member_has_failed(admin, three) -> None:
@@ -60,9 +65,11 @@ def test_open_overview_shows_that_a_member_has_failed(admin, three) -> None:
 def test_defragmentation_shrinks_the_database_of_a_member(admin, direct) -> None:
     for _ in range(4):
         direct.put("/large", "v" * 1_000_000)
+    wait_until(lambda: direct.status().dbSize > 4_000_000, SECONDS_MAX, "the flush")
     direct.compact(direct.delete("/large").header.revision, physical=True)
     before = direct.status()
 
+    assert "Defragment" in text_of(admin.page("/maintenance"), "main")
     job = admin.submit(f"/maintenance/free-space?member={before.header.member_id:x}")
     is_running = "#job[data-state=running]"
     wait_until(lambda: not select(admin.page(job), is_running), SECONDS_MAX, "the job ends", 0.2)

@@ -20,7 +20,7 @@ KEPT = re.compile(
     "PATH|HOME|USER|LOGNAME|TMPDIR|XDG_CACHE_HOME|LD_LIBRARY_PATH|TERM|BUILD_NUMBER|PYTEST_.*"
     # for the tests that compile or install something
     "|CC|PIP_.*|UV_.*|GO(PROXY|SUMDB|PATH|CACHE|MODCACHE)|SSL_CERT_(FILE|DIR)"
-    # options of the tests: tests/README.md
+    # options of the tests
     "|KEYDECK_(PROGRAMS|WHEEL|COMMAND|COMPAT_SUBJECT|CHAOS_KEEP|SHOTS|.*DIFFERENTIAL_OPERATIONS)"
     "|KEYDECK_TEST_QUOTA_MIB"
 )

@@ -31,10 +31,10 @@ class AdminSession(requests.Session):
         form["csrfmiddlewaretoken"] = csrf_token(self)
         self.post(f"{self._base}/login", form, timeout=SECONDS_MAX)
 
-    def page(self, path: str) -> str:
+    def page(self, path: str, headers: dict[str, str] | None = None) -> str:
         """Return the HTML of one of the cluster's pages, such as `/members`."""
         url = f"{self._base}/c/local{path}"
-        response = self.get(url, timeout=SECONDS_MAX, allow_redirects=False)
+        response = self.get(url, headers=headers, timeout=SECONDS_MAX, allow_redirects=False)
         assert response.status_code == 200, f"{path} has the status {response.status_code}"
         return response.text
 
