@@ -84,16 +84,21 @@ def _records_among_documents(
             if folder in plain:
                 break
             names = sample(folder) if folder in occupied else []
-            if any(map(_is_plain, cluster.readable_keys(names))):
+            keys = list(cluster.readable_keys(names))
+            if any(map(_is_plain, keys)):
                 plain.add(folder)
                 break
+            names = [kv.key for kv in keys if is_json(kv.value or b"")]
             # Settings may have one document in their own folder.
             if len(names) > 1 or (names and folders_of(names[0])[-1] in folders[:-1]):
                 yield record, folder
 
 
 def _is_plain(kv: KeyValue) -> bool:
-    return not kv.key.endswith(b"/") and not is_json(kv.value or b"")
+    """Whether a key shows that its folder holds settings. A lock or a marker shows nothing."""
+    if kv.key.endswith(b"/") or kv.lease:
+        return False
+    return kv.key.endswith(b".json") or not is_json(kv.value or b"")
 
 
 def outermost_lists(scope: ImportScope) -> list[bytes]:

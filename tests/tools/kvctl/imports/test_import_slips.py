@@ -322,3 +322,19 @@ def test_split_value_with_a_template_gets_one_warning(client, imported) -> None:
     assert result.out.count("!") == 1 and "! t/a and 1 more: a template" in result.out
     assert "!" not in imported([{"key": "c", "value": rule}], "--prefix=t/").out
     assert contents(client) == dict.fromkeys(("t/a", "t/b", "t/c"), rule)
+
+
+@pytest.mark.parametrize(("documents", "is_refused"), [("/dns/one /dns/two", True), ("", False)])
+def test_locks_count_neither_as_settings_nor_as_documents(
+    client, imported, documents: str, is_refused: bool
+) -> None:
+    put(client, documents, '{"host":"a"}')
+    for holder in "12":
+        client.put(f"/dns/deploy-lock/{holder}", "", lease=client.grant_lease(600).ID)
+    result = imported({"api": {"host": "b"}}, "--prefix=/dns/")
+    assert ("would split /dns/api " in result.err) == bool(result.code) == is_refused
+
+
+def test_mapping_is_split_next_to_a_folder_of_json_files(client, imported) -> None:
+    put(client, "/config/prod/payments.json /config/prod/search.json", '{"host":"a"}')
+    assert imported({"db": {"host": "b"}}, "--prefix=/config/staging/").code == 0
