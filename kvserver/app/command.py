@@ -211,7 +211,7 @@ async def _prepare_restart(config: Config, log: Logger, interruption: FatalError
         repair = SelfRepair(config, fs, layout, client, clock, log)
         if isinstance(interruption, Paused):
             await wait_for_earlier_cluster(interruption, listeners, log)
-        elif isinstance(interruption, OutdatedCopy):
+        elif repair.is_old_copy(interruption):
             repair.supersede(interruption)
         elif isinstance(interruption, Refill):
             repair.refill(interruption)

@@ -458,7 +458,8 @@ class MemberServer:
         if self._admission is not None:
             self._admission.cancel()
         self._core.cluster.stop()
-        if not self._fatal.done():
+        # Without a quorum's acceptance, an old copy could catch up by being started and stopped.
+        if self._core.cluster.published.done() and not self._fatal.done():
             await self._core.network.report_stop()
         services.stop_peers()
         await services.peers.drain(0)

@@ -421,3 +421,27 @@ def test_rollout_onto_old_copies_stops_at_the_second_member(three, leader_positi
         Path(f"{member.process.data_dir}.volume").rename(member.process.data_dir)
     start(first, second, third)
     assert_serves(first, b"acknowledged")
+
+
+def test_old_copy_does_not_catch_up_by_being_started_and_stopped_alone(three) -> None:
+    copied, lagging, holder = three.members
+    data_dir = copied.process.data_dir
+    copied.process.terminate()
+    shutil.copytree(data_dir, f"{data_dir}.copy")
+    start(copied)
+    copied.process.terminate()
+    start(copied)
+    kill(lagging)
+    wait_until(holder.process.answers, SECONDS_MAX, "a leader")
+    holder.put(b"k", b"acknowledged")
+    kill(holder)
+    empty(copied)
+    Path(f"{data_dir}.copy").rename(data_dir)
+    spawn(copied)
+    copied.process.terminate()
+
+    spawn(copied)
+    spawn(lagging)
+    assert_stays_out(copied, WAITS)
+    start(holder)
+    assert_serves(copied, b"acknowledged")

@@ -190,6 +190,21 @@ def test_new_voter_gets_in_without_a_quorum_only_as_an_even_one(size: int, gets_
             assert scripted.ask("new", schedules.READ).kvs[0].value == b"acknowledged"
 
 
+def test_old_copy_under_the_same_leader_counts_as_a_refill() -> None:
+    with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
+        first, second = (follower.machine for follower in scripted.followers)
+        first.copy_disk()
+        first.start()
+        schedules.write(scripted, b"new")
+        scripted.run(2.0)
+        first.swap_disk(is_back=True)
+        first.start()
+        scripted.until(lambda: not first.is_damaged)
+        assert (first.refills, first.repairs) == (1, 0)
+        start_empty(scripted, second)
+        assert second.is_refused_as_repetition
+
+
 def test_emptied_fourth_voter_without_a_quorum_can_still_return_with_its_volume() -> None:
     with closing(Scripted(4, **schedules.SETTINGS)) as scripted:
         down, emptied, *_ = scripted.machines

@@ -32,7 +32,7 @@ from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.platform.system import BAD_SECTOR
-from kvserver.raft.errors import OutdatedCopy
+from kvserver.raft.errors import AcknowledgedEntriesLost, OutdatedCopy
 from kvserver.rafthttp.admission.facts import Facts, Stage
 from kvserver.rafthttp.admission.identity import Identity
 from kvserver.rafthttp.admission.new_term import end_term, has_quorum
@@ -145,7 +145,17 @@ class SelfRepair:
         write_directories(fs, directory, refill.record)
         self.log.warn("this member had an empty or outdated data directory, and is refilled")
 
-    def supersede(self, cause: OutdatedCopy) -> None:
+    def is_old_copy(self, error: BaseException) -> bool:
+        """Whether `error` calls for `supersede` instead of a repair. Only a refill counts as a
+        repeated mistake, so lost entries are repaired only if etcd members prevent a refill."""
+        if not isinstance(error, AcknowledgedEntriesLost):
+            return isinstance(error, OutdatedCopy)
+        member = read_record(self.fs, self.layout.member)
+        known = read_directories(self.fs, self.layout.member).ids
+        voters = [peer.id for peer in member.peers if not peer.is_learner] if member else []
+        return bool(member) and all(voter in known for voter in voters)
+
+    def supersede(self, cause: FatalError) -> None:
         """Record that this directory is an old copy, so that it asks for a refill at its next
         start. Raises `FatalError`, and changes nothing, if the member must not repair itself."""
         if not self.config.self_repair:

@@ -63,7 +63,10 @@ class Facts(NamedTuple):
     def headers(self) -> dict[str, str]:
         record = self.record
         digest = "" if record.digest is None else format_id(record.digest)
-        fields = (self.stage.value, format_id(record.generation), digest, _join(record.generations))
+        generations = dict(record.generations)
+        if record.is_superseded(self.member_id):
+            del generations[self.member_id]  # an old copy's mark would supersede its original too
+        fields = (self.stage.value, format_id(record.generation), digest, _join(generations))
         return {
             DIRECTORIES_HEADER: _join({self.member_id: self.directory_id, **record.ids}),
             ADMISSION_HEADER: ";".join(fields),

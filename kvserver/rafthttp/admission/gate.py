@@ -157,11 +157,7 @@ class Gate:
         decision = rule.decide(self.own(), peer)
         is_known = any(member.id == peer.member_id for member in self.membership.known_members())
         if decision.is_same_history and is_known:
-            # An old copy supersedes only itself, and not the directory that it was copied from.
-            generations = dict(peer.record.generations)
-            if peer.record.is_superseded(peer.member_id):
-                del generations[peer.member_id]
-            self.learn(peer.record._replace(generations=generations))
+            self.learn(peer.record)
         if decision.verdict is Verdict.REFILL:
             self._peer_with_refill = peer
         elif decision.verdict is Verdict.REFUSE:

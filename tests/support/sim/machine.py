@@ -32,7 +32,6 @@ from kvserver.membership import Membership, cluster_id, member_id
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import plan
-from kvserver.raft.errors import OutdatedCopy
 from kvserver.raft.ready import Ready
 from kvserver.raft.types import HardState, Message
 from kvserver.rafthttp.admission.entry import REPEATED_REFILL
@@ -708,12 +707,13 @@ class Process:
     def on_failure(self, error: BaseException) -> None:
         """Stop the process, as an unhandled exception stops a real server."""
         machine = self.machine
-        if machine.is_damaged and isinstance(error, DAMAGE):
+        is_old_copy = machine.lost_disk and self._self_repair().is_old_copy(error)
+        if machine.is_damaged and isinstance(error, DAMAGE) and not is_old_copy:
             self.on_death(f"finds damage: {error}")
             machine.repairing = Process(machine)
             machine.repairing.loop.create_task(machine.repairing.repair(error))
             return
-        if machine.lost_disk and isinstance(error, OutdatedCopy):
+        if is_old_copy:
             self.on_death("finds that its disk is an old copy")
             self._self_repair().supersede(error)
             self.world.call_soon(self.fabric, machine.start)
