@@ -15,7 +15,8 @@ that proves nothing, by downloading a snapshot. The outcomes are:
 3. Otherwise a new timeline begins. Retention keeps the last state of the old timeline.
 
 If the backup's newest state is damaged, the same rules apply to its readable parts, but the series
-always begins a new period. The cluster's own records stand in for the unreadable revisions.
+always begins a new period. The cluster's own records stand in for the unreadable revisions. A new
+timeline begins unless the head is intact, and the comparison covers the last revision.
 
 A cluster with another ID is accepted only if --restored-from names the old ID, and the cluster's
 Raft log proves a restore. The rule is strict because, from then on, a restore of the newest state
@@ -161,7 +162,9 @@ def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparis
 def _place_after_damage(source: Source, catalog: Catalog, last: Series, sample: Sample) -> Place:
     """Return where the next series belongs if the end of the `last` series can't be restored."""
     timeline = format.timeline_of(last.name)
-    if _knows_log(last.head) and _has_log_gone_back(last, sample):
+    if not _knows_log(last.head):  # without its head, the series may have had more revisions
+        reason = DAMAGED
+    elif _has_log_gone_back(last, sample):
         reason = OTHER_DATA
     else:
         with temporary_file() as file:
@@ -170,7 +173,7 @@ def _place_after_damage(source: Source, catalog: Catalog, last: Series, sample: 
         reason = comparison.why_timeline_ends
     if not reason:
         return Place(timeline, reason=DAMAGED)
-    return Place(catalog.next_number, reason=reason if catalog.periods else "")
+    return Place(catalog.next_number, reason=reason)
 
 
 def _knows_log(head: Head) -> bool:
@@ -307,8 +310,7 @@ def _compare_remains(
     if is_restored or (has_digest and _digest_at(image, head.revision) != head.digest):
         return Comparison(differs=True)
     is_shown = has_digest or not (comparison.is_compacted or _is_in(holes, last))
-    is_assumed = base or (_knows_log(head) and (files or snapshot.revision == last))
-    return comparison._replace(is_damaged=not (is_shown or is_assumed))
+    return comparison._replace(is_damaged=not is_shown)
 
 
 def _readable_changes(

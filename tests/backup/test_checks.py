@@ -108,7 +108,10 @@ def test_after_random_damage_all_that_is_called_restorable_restores(world: World
         for folder in rng.sample(folders, 3):
             if names := names_in(world.objects, folder):
                 name = rng.choice([names[-1], rng.choice(names)])
-                if folder != "heads" or is_stopped or name != names[-1]:  # else it is rewritten
+                is_last_head = folder == "heads" and name == names[-1]
+                if is_last_head and is_stopped:  # that begins a timeline, as a test below shows
+                    continue
+                if not is_last_head:  # else it is rewritten
                     intact.setdefault(name, world.objects[name])
                 damage(world.objects, name, rng.choice(("overwrite", "truncate", "remove")))
         if is_stopped:
@@ -172,7 +175,7 @@ def test_missing_first_snapshot_is_reported_until_it_is_put_back(
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize("cluster", ["same", "restored", "rolled back", "emptied"])
 @pytest.mark.parametrize("folder", ["changes", "snapshots"])
-def test_damage_at_a_start_begins_a_timeline_only_for_other_data(
+def test_damage_at_a_start_begins_a_timeline_unless_the_data_is_shown_equal(
     world: World, folder: str, cluster: str, is_compacted: bool
 ) -> None:
     write_keys(world, 2)
@@ -191,8 +194,26 @@ def test_damage_at_a_start_begins_a_timeline_only_for_other_data(
     world.start()
     world.settle()
     catalog = world.catalog()
-    assert len(catalog.candidates) == (1 if cluster == "same" else 2)
+    assert len(catalog.candidates) == (1 if cluster == "same" and not is_compacted else 2)
     assert "can't be restored" in coverage_of(catalog).lost_text
+
+
+def test_damaged_backup_without_its_head_begins_a_timeline(world: World) -> None:
+    """Nothing shows how far the series went, so retention must keep it."""
+    write_keys(world, 2)
+    early = world.cluster.data
+    before = set(names_in(world.objects, "changes"))
+    write_keys(world)
+    world.stop()
+    for name in {*names_in(world.objects, "heads"), *names_in(world.objects, "changes")} - before:
+        damage(world.objects, name, "remove")
+    damage(world.objects, names_in(world.objects, "snapshots")[-1])
+    world.cluster.restore(early)
+    world.cluster.append_entries(5)
+    write_keys(world, 9)
+    world.start()
+    world.wait(SETTLE_SECONDS)
+    assert world.catalog().newest().timeline == 2
 
 
 @pytest.mark.parametrize("how", ["overwrite", "remove"])
