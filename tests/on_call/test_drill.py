@@ -139,7 +139,8 @@ def quorum_is_lost(drill: Drill) -> None:
 
 def database_fills(drill: Drill) -> None:
     leader = drill.roles()[0]
-    with drill.site.client("app") as client, pytest.raises(CallFailed, match="space exceeded"):
+    # This user has the role root, so the quota's reserve doesn't stop it before the alarm.
+    with drill.site.client("backup") as client, pytest.raises(CallFailed, match="space exceeded"):
         for _ in range(1000):
             client.put("/app/large", bytes(QUOTA_BYTES // 100))
     if drill.is_keydeck:  # etcd 3.7 doesn't log alarms
