@@ -101,13 +101,13 @@ async def test_changes_are_flushed_while_the_database_is_copied(
 
 
 async def fill(member: Member, keys: Iterable[bytes], size: int = VALUE_BYTES) -> int:
-    """Put values until one is refused and the alarm is active; return the revision."""
-    with pytest.raises(grpc.RpcError, match="database space exceeded"):
-        for key in keys:
-            await member.kv.Put(rpc.PutRequest(key=key, value=bytes(size)))
+    """Put values until one is refused and the alarm is active; return the revision. An alarm for
+    unflushed writes that fit into free pages ends at once, so the puts then continue."""
     async with asyncio.timeout(60):
-        while not await has_alarm(member):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        while not await has_alarm(member):
+            with pytest.raises(grpc.RpcError, match="database space exceeded"):
+                for key in keys:
+                    await member.kv.Put(rpc.PutRequest(key=key, value=bytes(size)))
     return (await member.maintenance.Status(rpc.StatusRequest())).header.revision
 
 
