@@ -22,6 +22,7 @@ from kvserver.app.directory_store import DirectoryStore
 from kvserver.app.listeners import Listeners
 from kvserver.app.new_cluster import new_cluster_from
 from kvserver.app.pause import Paused
+from kvserver.app.recovery.disk_space import Disks
 from kvserver.app.recovery.forced_marker import ForcedMarker
 from kvserver.app.replay import raise_revision_if_requested
 from kvserver.app.services import Services, client_traffic
@@ -359,6 +360,7 @@ class MemberServer:
             config.other_peer_urls,
             self._log,
             may_refill=config.self_repair,
+            shortage=Disks(self._fs, self._layout).newcomer_shortage,
         )
         receiver = self._services.snapshot_receiver
 

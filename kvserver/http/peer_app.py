@@ -26,6 +26,7 @@ from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.admission.identity import Identity, PeerRequestRejected
+from kvserver.rafthttp.admission.voter import replay_bytes
 from kvserver.rafthttp.joining import UNCONFIRMED_HEADER
 from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges
@@ -35,7 +36,6 @@ from kvserver.rpc.peers.peer_hashes import (
     RECORD_HEADER,
     SIZE_HEADER,
     local_store_hash,
-    replay_bytes,
 )
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.storage.mvcc.hash_job import frozen_hash

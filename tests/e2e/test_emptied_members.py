@@ -55,7 +55,9 @@ def start(*members: ClusterMember) -> None:
 
 
 def has_logged(member: ClusterMember, text: str) -> bool:
-    return text in member.process.log_path.read_text()
+    """Whether the member has logged `text` since its last start."""
+    process = member.process
+    return text.encode() in process.log_path.read_bytes()[process._log_start :]
 
 
 def spawn(member: ClusterMember) -> None:

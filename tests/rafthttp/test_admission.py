@@ -152,6 +152,7 @@ class Running:
         node = SimpleNamespace(
             term=2, committed=5, last_index=5, is_repairing=True, term_at=lambda index: 2
         )
+        node.storage = SimpleNamespace(offset=0, entries=[])
         membership = SimpleNamespace(
             known_members=lambda: [Member(number) for number in VOTERS],
             removed=lambda: removed,

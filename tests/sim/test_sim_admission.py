@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import re
 from contextlib import closing, suppress
 from dataclasses import replace
 
 import pytest
 
 from kvserver.app.recovery.repair import SelfRepair
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import HardState
 from kvserver.rafthttp.admission.newcomer import REFILL_SECONDS, Refill
@@ -81,6 +83,30 @@ def test_new_member_waits_until_it_reaches_more_than_half_of_the_voters(size: in
         assert not machine.has_served and "no quorum" in machine.process.newcomer.reason
         scripted.fabric.set_cut({("new", unreachable[0])})
         scripted.until(lambda: machine.has_served)
+
+
+@pytest.mark.parametrize("is_new", [False, True], ids=["emptied", "new"])
+def test_member_whose_disk_cannot_hold_the_log_waits_for_the_space_that_it_names(is_new) -> None:
+    with closing(Scripted(3, **schedules.SETTINGS)) as scripted:
+        scripted.run(6.0)  # until the leader's connections count as stable
+        scripted.ask(scripted.leader.name, rpc.PutRequest(key=b"large", value=bytes(900_000)))
+        if is_new:
+            request = rpc.MemberAddRequest(peerURLs=[peer_url("new")], isLearner=True)
+            scripted.ask(scripted.leader.name, request)
+            machine = scripted.cluster.add_machine("new")
+        else:
+            machine = scripted.followers[0].machine
+            machine.swap_disk()
+        fs = machine.disk.fs
+        fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES + 900_000
+        machine.start()
+        scripted.run(8.0)
+        [megabytes] = re.findall(r"(\d+) MB must be free", machine.process.newcomer.reason)
+        assert not scripted.leader.network.identity.gate.facts().record.refills
+
+        fs.capacity += int(megabytes) * 10**6 - fs.free_bytes("/")
+        scripted.run(8.0)
+        assert scripted.ask(machine.name, rpc.RangeRequest(key=b"large", serializable=True)).count
 
 
 def start_empty(scripted: Scripted, machine: Machine) -> None:

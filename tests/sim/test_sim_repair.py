@@ -495,7 +495,7 @@ def test_repair_needs_room_and_counts_the_files_of_the_previous_one(scripted: Sc
     write_file(machine.disk.fs, old, bytes(100_000))
     crash_and_damage(machine)
     machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
-    expect_refusal(scripted, machine, r"needs \d+ bytes of free space")
+    expect_refusal(scripted, machine, r"\d+ MB must be free")
     machine.crash()
     machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES + 100_000
     machine.is_removed = False
@@ -511,7 +511,7 @@ def test_repair_needs_room_for_the_log_that_was_written_while_the_member_was_dow
             scripted.ask(scripted.leader.name, rpc.CompactionRequest(revision=revision))
         scripted.run(1.0)
         machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES + 900_000
-        expect_refusal(scripted, machine, r"needs \d+ bytes of free space")
+        expect_refusal(scripted, machine, r"\d+ MB must be free")
 
 
 def test_member_without_room_for_the_database_deletes_its_damaged_files(scripted: Scripted) -> None:

@@ -96,7 +96,7 @@ NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
         FindingId.MEMBER_NOT_STARTED,
         "Member not started",
         "Member {names} was added and has not started",
-        "Start {them}.",
+        "Start {them}. A member that already runs says in its log why it waits.",
     ),
     State.UNKNOWN: FindingTemplate(
         FindingId.MEMBER_UNKNOWN,

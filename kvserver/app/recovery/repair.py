@@ -18,16 +18,16 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import count
 
 from kvserver import guides
+from kvserver.app.recovery.disk_space import Disks
 from kvserver.app.recovery.known_history import HistoryMismatch, KnownHistory, ReadTable
 from kvserver.app.recovery.remedy import others_form_majority
 from kvserver.config import Config
 from kvserver.errors import DamagedData, DamagedDatabase, DamagedLog, FatalError
-from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
+from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -119,13 +119,11 @@ class SelfRepair:
 
     def refill(self, refill: Refill) -> None:
         """Prepare the data directory for a start that gets all data from the leader, after the
-        other members have let this member in. Raises `FatalError`, and changes nothing, if the disk
-        is too full."""
+        other members have let this member in."""
         fs = self.fs
         directory = self.layout.member
         record = read_record(fs, directory)
         assert record is not None, "every start writes the record"
-        self._check_disks(0, 0, "this member needs the data of the other members")
         repairs = (*record.repairs, Repair(self.clock.wall(), WHOLE_DIRECTORY))[-REPAIRS_MAX:]
         record = record.with_members(refill.members)._replace(repairs=repairs, lost_index=0)
         # The file lacks the requests that the member has served from another directory.
@@ -272,10 +270,10 @@ class SelfRepair:
         sizes of a peer's database and of the log that the peer would send, or 0 if unknown."""
         fs = self.fs
         layout = self.layout
-        wal = layout.wal if fs.is_dir(layout.wal) else os.path.dirname(os.path.abspath(layout.wal))
+        disks = Disks(fs, layout, self.segment_bytes)
         try:
             self._try_writing(layout.member)
-            self._try_writing(wal)
+            self._try_writing(disks.wal)
             can_shrink = self._try_writing(layout.snap)
             sizes = {path: self._size_bytes(path) for path in data_files(fs, layout)}
         except OSError as error:
@@ -290,25 +288,13 @@ class SelfRepair:
         # the file system can shrink the first file meanwhile.
         if not can_shrink:
             database_bytes *= 2
-        # Add the log's size, because the database grows while the received log is applied: values
-        # are written faster than compactions remove them.
-        database_bytes += log_bytes
-        needed_by_volume = Counter({fs.volume(wal): log_bytes + 2 * self.segment_bytes})
-        margin_bytes = database_bytes // 8
-        needed_by_volume[fs.volume(layout.snap)] += (
-            database_bytes + margin_bytes + SNAPSHOT_DISK_RESERVE_BYTES
-        )
-        for path, size in sizes.items():
-            if path.endswith(DAMAGED_SUFFIX):  # `_record_repair_start` deletes it
-                needed_by_volume[fs.volume(os.path.dirname(path))] -= size
-        for directory in (layout.snap, wal):
-            needed = needed_by_volume[fs.volume(directory)]
-            free = fs.free_bytes(directory)
-            if needed > free:
-                raise FatalError(
-                    f"{reason}. A repair needs {needed} bytes of free space in {directory!r}, but "
-                    f"there are {free}. Nothing was changed. Make room and start again"
-                )
+        # `_record_repair_start` deletes the damaged files of the previous repair.
+        reused = {path: size for path, size in sizes.items() if path.endswith(DAMAGED_SUFFIX)}
+        if shortage := disks.shortage(database_bytes, log_bytes, reused):
+            raise FatalError(
+                f"{reason}. For a repair, {shortage}. Nothing was changed. Enlarge the disk or "
+                "delete other files, and start again"
+            )
 
     def _try_writing(self, directory: str) -> bool:
         """Create and delete a file. Return whether parts of a file can be deallocated there."""

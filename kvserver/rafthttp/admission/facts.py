@@ -83,6 +83,8 @@ class VoterState(NamedTuple):
     """Whether the voter has its cluster's data, and no unfinished change of voters."""
     refills: Mapping[int, int] = MappingProxyType({})
     """See `DirectoryRecord.refills`."""
+    log_bytes: int = 0
+    """The size of the log that the voter would send, or 0 if it would send its database."""
 
     def encode(self) -> bytes:
         return json.dumps(self._asdict() | {"refills": _join(self.refills)}).encode()
@@ -96,6 +98,7 @@ class VoterState(NamedTuple):
             fields.number("last_index"),
             fields.flag("is_settled"),
             _split(fields.text("refills")),
+            fields.number("log_bytes"),
         )
 
 

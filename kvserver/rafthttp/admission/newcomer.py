@@ -13,7 +13,7 @@ requests too:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
 
@@ -68,9 +68,11 @@ class Newcomer:
         log: Logger,
         *,
         may_refill: bool,
+        shortage: Callable[[int, bool], str],
         refill_seconds: float = REFILL_SECONDS,
     ) -> None:
-        """`more_urls` are tried too, in case the other members have moved."""
+        """`more_urls` are tried too, in case the other members have moved. `shortage` is
+        `Disks.newcomer_shortage`."""
         self.has_waited: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """A future that completes when this member has first had a `reason` for a while."""
         self._gate = gate
@@ -81,6 +83,7 @@ class Newcomer:
         self._more_urls = tuple(more_urls)
         self._log = log
         self._may_refill = may_refill
+        self._shortage = shortage
         self._refill_seconds = refill_seconds
         self._reason = ""
         self._requested_generation = 0
@@ -98,6 +101,7 @@ class Newcomer:
             previous_reason = self.reason
             try:
                 if self._gate.needs_admission:
+                    await self._gate.store()  # a forced start must find that it is superseded
                     await self._ask()
                 elif self._gate.facts().record.refills:
                     await self._forget_old_refills()
@@ -178,7 +182,14 @@ class Newcomer:
         answers = await self._ask_voters(cluster, voters)
         if not gate.needs_admission:  # entries from the first leader have arrived meanwhile
             return
-        generation = self._requested_generation = self._decide(cluster, answers).record.generation
+        generation = self._decide(cluster, answers).record.generation
+        log_bytes = max((answer.state.log_bytes for answer in answers), default=0)
+        if shortage := self._shortage(log_bytes, self._has_data):
+            raise NotYet(
+                f"too little space for the leader's database: {shortage}; enlarge the disk or "
+                "delete other files, and the member continues"
+            )
+        self._requested_generation = generation
         answers = await self._ask_voters(cluster, [a.member for a in answers], generation)
         plan = self._decide(cluster, answers)
         if plan.keeps_files:
@@ -189,9 +200,12 @@ class Newcomer:
         plan = self._decide(cluster, answers)  # this member may have learned more meanwhile
         if plan.record.generation != generation:  # another directory has asked, so begin again
             return
-        facts = gate.facts()
-        had_data = facts.is_restored or facts.stage in (Stage.FOUNDING, Stage.MEMBER)
-        raise Refill(plan.record, cluster.members, lost_term, had_data=had_data)
+        raise Refill(plan.record, cluster.members, lost_term, had_data=self._has_data)
+
+    @property
+    def _has_data(self) -> bool:
+        facts = self._gate.facts()
+        return facts.is_restored or facts.stage in (Stage.FOUNDING, Stage.MEMBER)
 
     def _decide(self, cluster: Cluster, answers: Sequence[Answer]) -> Plan:
         return entry.decide(

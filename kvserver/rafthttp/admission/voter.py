@@ -19,6 +19,8 @@ from kvserver.transport.http_message import JSON_HEADERS, text_response
 ADMISSION_PATH = "/raft/admission"
 GENERATION_HEADER = "x-keydeck-generation"
 """Asks the voter to store this generation for the sender. Without it, nothing changes."""
+ENTRY_OVERHEAD_BYTES = 64
+"""The approximate number of bytes that the WAL or the database adds to an entry's data."""
 
 
 async def answer_newcomer(request: HttpRequest, gate: Gate, network: Network) -> HttpResponse:
@@ -56,9 +58,19 @@ async def answer_newcomer(request: HttpRequest, gate: Gate, network: Network) ->
         except OSError as error:
             return text_response(500, f"it can't write to its disk: {error.strerror}")
     node = gate.node
-    state = VoterState(node.term, node.last_index, _is_settled(node), gate.facts().record.refills)
+    refills = gate.facts().record.refills
+    state = VoterState(node.term, node.last_index, _is_settled(node), refills, replay_bytes(node))
     headers = {**JSON_HEADERS, **network.identity.response_headers()}
     return HttpResponse(200, headers, state.encode())
+
+
+def replay_bytes(node: RawNode) -> int:
+    """Return the size of the log that this member would send to a member without data. Return 0 if
+    this member would send its database instead."""
+    log = node.storage
+    if log.offset:
+        return 0
+    return sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
 
 
 def _is_known_directory(newcomer: Facts, own: Facts) -> bool:

@@ -19,7 +19,6 @@ from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.json_object import JsonObject
-from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.mvcc.hash_job import HashJob
@@ -37,17 +36,6 @@ SIZE_HEADER = "x-keydeck-database-bytes"
 - `RECORD_HEADER`: the CRC of one database record. The request chooses the record by sending its
   revision key, in hex, in the same header.
 - `SIZE_HEADER`: the database's size in use."""
-ENTRY_OVERHEAD_BYTES = 64
-"""The approximate number of bytes that the WAL or the database adds to an entry's data."""
-
-
-def replay_bytes(node: RawNode) -> int:
-    """Return the size of the log that this member would send to a member without data. Return 0 if
-    this member would send its database instead."""
-    log = node.storage
-    if log.offset:
-        return 0
-    return sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
 
 
 async def local_store_hash(

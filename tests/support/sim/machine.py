@@ -19,6 +19,7 @@ from typing import Any
 from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
 from kvserver.app.directory_store import DirectoryStore
+from kvserver.app.recovery.disk_space import Disks
 from kvserver.app.recovery.repair import DAMAGE, SelfRepair
 from kvserver.config import Config
 from kvserver.config.complete import complete
@@ -324,12 +325,15 @@ class Process:
     async def _get_admitted(self) -> None:
         """Do what `kvserver.app.server` and `command` do for a new or outdated directory."""
         machine, network = self.machine, self.network
+        layout = DataDir.at(f"{machine.disk.root}/data")
+        disks = Disks(machine.disk.fs, layout, machine.settings.segment_bytes)
         self.newcomer = Newcomer(
             network.identity.gate,
             network,
             (),
             self.log,
             may_refill=True,
+            shortage=disks.newcomer_shortage,
             refill_seconds=machine.settings.refill_seconds,
         )
         try:
