@@ -270,7 +270,7 @@ GUIDES = {
     "add_member": "clusters#change-members-in-the-console",
     "remove_member": "clusters#change-members-in-the-console",
     "replace_member": "clusters#replace-a-member",
-    "recovery": "recovery#the-quorum-is-lost",
+    "recovery": "restore",
     "maintenance": "maintenance",
     "free_space": "recovery#the-database-is-full",
     "hashes": "recovery#the-members-have-different-data",

@@ -16,7 +16,8 @@ from tests.support.programs.restricted import check_requirements
 from tests.support.programs.tools import system_program
 
 ON_MACHINES = ("kubernetes", "install", "production", "restore", "upgrade", "console-setup")
-"""`tests/kubernetes_node/test_guide.py` and the tests in `tests/machine` run these guides."""
+"""`tests/kubernetes_node/test_guide.py` and the tests in `tests/machine` run these guides,
+except for the restore with `kvserver`."""
 GUIDES = sorted(
     path for path in REPOSITORY.glob("docs/guides/*.md") if path.stem not in ON_MACHINES
 )
@@ -34,6 +35,19 @@ def test_examples_work_as_written(page: Path) -> None:
     if any(example.code.startswith("etcd") for example in read_examples(page.read_text())):
         programs.append(etcd_release().etcd.parent)
     run_page(page, *programs)
+
+
+@pytest.mark.system("guides")
+def test_restore_with_kvserver_works_from_each_source(tmp_path: Path) -> None:
+    check_requirements()
+    system_program("curl")
+    text = (REPOSITORY / "docs/guides/restore.md").read_text()
+    before, heading, rest = text.partition("\n## If you run kvserver yourself\n")
+    assert heading
+    page = tmp_path / "restore.md"
+    same_line_numbers = "\n" * before.count("\n")
+    page.write_text(same_line_numbers + heading + rest.partition("\n## ")[0] + "\n")
+    run_page(page, PROGRAMS)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

@@ -112,7 +112,7 @@ def test_commands_without_a_cluster(shell: Shell) -> None:
     shell.run("kvctl options", "--endpoints")
     shell.run("kvctl completion bash", "complete .*kvctl")
     shell.run("kvutl completion bash", "complete .*kvutl")
-    shell.run("kvctl guide backup", "kvutl snapshot restore")
+    shell.run("kvctl guide restore", "kvutl snapshot restore")
     shell.run("kvctl guide alerts.yaml", "groups:")
     shell.run("kvctl guide dashboard.json", "panels")
 

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/guides/kubernetes.md on the node, as they are written."""
+"""Runs the commands of docs/guides/kubernetes.md and restore.md on the node, as written."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from textwrap import dedent
 
+from kvserver import guides
 from tests.support.kubernetes.node import Node
 from tests.support.programs.etcd_binaries import REPOSITORY
 
@@ -15,8 +16,10 @@ BLOCK = re.compile(r"^( *)```sh\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 
 def blocks(heading: str) -> list[str]:
     """Return the shell code blocks of a section."""
-    sections = (REPOSITORY / "docs/guides/kubernetes.md").read_text().split("\n## ")
-    (section,) = (text for text in sections if text.startswith(f"{heading}\n"))
+    pages = [guides.topics()[topic] for topic in ("kubernetes", "restore")]
+    (section,) = (
+        part.text for page in pages for part in guides.sections(page) if part.title == heading
+    )
     found = [dedent(code) for _, code in BLOCK.findall(section)]
     assert found, f"{heading} has no commands"
     return found

@@ -22,8 +22,9 @@ def section(topic: str, anchor: str) -> str:
     return text
 
 
-TOPICS = ("install", "production", "restore", "upgrade")
+TOPICS = ("install", "production", "upgrade")
 TEXT = "\n".join(guides.topics()[topic].read_text() for topic in TOPICS)
+TEXT += section("restore", "if-you-created-the-cluster-with-keydeck-init")
 TEXT += section("console-setup", "put-the-console-behind-nginx")
 BLOCKS = [one.code for one in read_examples(TEXT) if "covered by" not in one.options]
 NEXT_VERSION = "99.0.0"

@@ -384,7 +384,7 @@ class Year:
         assert "/shop/orders/mistake" not in self.keys(m2)
         # These two may have had a write that didn't reach m2 before the power failed.
         for number in (3, 5):
-            m2.run(f"keydeck invite | ssh 10.0.0.{number} keydeck join --discard-writes")
+            self.type(m2, f"keydeck invite | ssh 10.0.0.{number} keydeck join --discard-writes")
         assert list(m3.root.glob("var/lib/keydeck/server/set-aside/*/member/snap/db"))
         self.check(m2)
 
