@@ -11,6 +11,7 @@ import re
 import ssl
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 HASH_NAME = re.compile(r"[0-9a-f]{8}\.\d+")
@@ -28,7 +29,18 @@ def system_authorities() -> bytes | None:
         with suppress(OSError):  # OpenSSL also skips a missing or unreadable file
             certificates += CERTIFICATE.findall(path.read_bytes())
     # Most systems have each certificate in both places, and parsing one is slow.
-    return b"".join(pem + b"\n" for pem in dict.fromkeys(certificates)) or None
+    return b"".join(pem + b"\n" for pem in dict.fromkeys(certificates) if _is_valid(pem)) or None
+
+
+@cache
+def _is_valid(pem: bytes) -> bool:
+    """OpenSSL refuses a whole file for one malformed certificate, and gRPC the rest of it."""
+    try:
+        text = pem.decode("ascii").replace("TRUSTED ", "")  # `cadata` knows only the plain label
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
+    except (ssl.SSLError, ValueError):
+        return False
+    return True
 
 
 def _files() -> Iterator[Path]:

@@ -13,6 +13,7 @@ from tests.support.access.certificates import Authority
 from tests.support.access.machine_trust import PLACES, install_authority
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess
+from tests.support.programs.tools import system_program
 
 pytestmark = pytest.mark.integration
 
@@ -72,6 +73,14 @@ def test_broken_entries_in_the_directory_hide_no_ca(server, connect, tmp_path, m
     install_authority(COMPANY, "directory", tmp_path, monkeypatch)
     (tmp_path / "first/00000000.0").symlink_to("deleted.pem")
     (tmp_path / "first/00000001.0").write_bytes(Authority().certificate[:200])
+    assert connect(server.client_url).get("k") is None
+
+
+def test_ca_with_the_label_trusted_is_kept(server, connect, tmp_path, monkeypatch) -> None:
+    """`openssl x509 -addtrust` writes this format."""
+    install_authority(Authority(), "file", tmp_path, monkeypatch)
+    command = [system_program("openssl"), "x509", "-addtrust", "serverAuth"]
+    (tmp_path / "cert.pem").write_bytes(subprocess.check_output(command, input=COMPANY.certificate))
     assert connect(server.client_url).get("k") is None
 
 

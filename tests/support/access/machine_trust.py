@@ -3,15 +3,49 @@
 from __future__ import annotations
 
 import hashlib
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
-from tests.support.access.certificates import Authority
+from tests.support.access.certificates import Authority, Identity
 
-PLACES = ("file", "directory", "directory next to a file", "second directory")
+PLACES = ("file", "damaged file", "directory", "directory next to a file", "second directory")
 """Where a machine may have a CA's certificate."""
+MALFORMED = b"-----BEGIN CERTIFICATE-----\nTm8gY2VydGlmaWNhdGU=\n-----END CERTIFICATE-----\n"
+"""Valid base64 that isn't a certificate."""
+ACCEPTED_CHAINS = ("no key identifier", "only the intermediate CA is installed")
+"""Chains that Go accepts. By default, Python refuses the first from 3.13 on, and the second
+before."""
+REFUSED_CHAINS = {
+    "unknown CA": "unable to get local issuer certificate",
+    "expired": "certificate has expired",
+    "other host": "IP address mismatch",
+}
+"""Invalid chains, and OpenSSL's reason for each."""
+
+
+def install_chain(case: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Identity:
+    """Trust a new CA, and return a certificate for a server at 127.0.0.1. `case` is one of
+    `ACCEPTED_CHAINS` or `REFUSED_CHAINS`."""
+    authority = Authority("company")
+    if case == "only the intermediate CA is installed":
+        authority = authority.subordinate("department")
+    install_authority(authority, "damaged file", directory, monkeypatch)
+    match case:
+        case "no key identifier":
+            return authority.issue_with("server")
+        case "unknown CA":
+            return Authority("stranger").issue("server", "127.0.0.1")
+        case "expired":
+            return authority.issue(
+                "server", "127.0.0.1", not_after=datetime(2020, 1, 1, tzinfo=UTC)
+            )
+        case "other host":
+            return authority.issue("server", "other.example")
+        case _:
+            return authority.issue("server", "127.0.0.1")
 
 
 def install_authority(
@@ -25,6 +59,8 @@ def install_authority(
     _add_to_directory(first, unrelated)
     if place == "file":
         file.write_bytes(unrelated + authority.certificate)
+    elif place == "damaged file":
+        file.write_bytes(unrelated + MALFORMED + authority.certificate)
     elif place == "second directory":
         _add_to_directory(second, authority.certificate)
     else:

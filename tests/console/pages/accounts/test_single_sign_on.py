@@ -22,7 +22,13 @@ from console.pages.accounts.single_sign_on import NotAllowed, account_of
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, states, text_of
 from tests.support.access.certificates import Authority
-from tests.support.access.machine_trust import PLACES, install_authority
+from tests.support.access.machine_trust import (
+    ACCEPTED_CHAINS,
+    PLACES,
+    REFUSED_CHAINS,
+    install_authority,
+    install_chain,
+)
 from tests.support.programs.oidc_provider import CLIENT, PASSWORD, Provider, running_provider
 
 pytestmark = [pytest.mark.integration, pytest.mark.django_db]
@@ -126,6 +132,21 @@ def test_sso_trusts_the_certificate_authorities_of_the_system(
         response = Browser().get(reverse("sso_start"))
     assert response.status_code == status
     assert ("certificate is not trusted" in response.text) != is_trusted
+
+
+@pytest.mark.parametrize("case", [*ACCEPTED_CHAINS, *REFUSED_CHAINS])
+def test_sso_checks_a_chain_alike_on_every_python(
+    settings: Any, tmp_path, monkeypatch, case
+) -> None:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*install_chain(case, tmp_path, monkeypatch).write(tmp_path, "provider"))
+    with running_provider({}, tls) as server:
+        settings.OIDC_ISSUER = server.issuer
+        response = Browser().get(reverse("sso_start"))
+    if case in REFUSED_CHAINS:
+        assert REFUSED_CHAINS[case] in text_of(response, "[role=alert]")
+    else:
+        assert response.status_code == 302
 
 
 def test_form_of_an_sso_account_says_that_the_provider_sets_its_roles() -> None:

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator, Sized
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from console.monitoring.senders import SendError, send
 from tests.console.support.mail_server import running_mail_server
 from tests.console.support.webhook import running_webhook
-from tests.support.access.certificates import Authority
-from tests.support.access.machine_trust import PLACES, install_authority
+from tests.support.access.certificates import Authority, Identity
+from tests.support.access.machine_trust import (
+    ACCEPTED_CHAINS,
+    PLACES,
+    REFUSED_CHAINS,
+    install_authority,
+    install_chain,
+)
 
 COMPANY = Authority("company")
 PAYLOAD = {
@@ -54,6 +62,41 @@ def test_email_trusts_the_ca_of_the_machine(tls, tmp_path, monkeypatch, place) -
     with running_mail_server(tls) as server:
         send(f"mailtos://127.0.0.1:{server.port}?from=a@example.com&to=b@example.com", PAYLOAD)
     assert len(server.received) == 1
+
+
+@contextmanager
+def running_recipient(scheme: str, identity: Identity, files: Path) -> Iterator[tuple[str, Sized]]:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*identity.write(files, "recipient"))
+    if scheme == "mailtos":
+        with running_mail_server(tls) as server:
+            address = f"mailtos://127.0.0.1:{server.port}?from=a@example.com&to=b@example.com"
+            yield address, server.received
+    else:
+        with running_webhook(tls=tls) as hook:
+            yield f"{scheme}://127.0.0.1:{hook.server_port}/s3cret", hook.received
+
+
+@pytest.mark.parametrize("scheme", ["https", "mmosts", "mailtos"])
+@pytest.mark.parametrize("case", ACCEPTED_CHAINS)
+def test_chain_is_accepted_on_every_python(scheme, case, tmp_path, monkeypatch) -> None:
+    identity = install_chain(case, tmp_path, monkeypatch)
+    with running_recipient(scheme, identity, tmp_path) as (address, received):
+        send(address, PAYLOAD)
+    assert len(received) == 1
+
+
+@pytest.mark.parametrize("scheme", ["https", "mmosts", "mailtos"])
+@pytest.mark.parametrize("case", REFUSED_CHAINS)
+def test_invalid_chain_is_refused(scheme, case, tmp_path, monkeypatch) -> None:
+    identity = install_chain(case, tmp_path, monkeypatch)
+    reason = "certificate isn't valid" if scheme == "mailtos" else REFUSED_CHAINS[case]
+    with (
+        running_recipient(scheme, identity, tmp_path) as (address, received),
+        pytest.raises(SendError, match=reason),
+    ):
+        send(address, PAYLOAD)
+    assert not received
 
 
 def test_untrusted_certificate_is_named_until_its_ca_is_installed(
