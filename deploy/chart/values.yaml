@@ -29,6 +29,9 @@ console:
   endpoints: ""
   # A Secret with ca.crt, tls.crt and tls.key for these endpoints, such as CLUSTER-client-tls.
   clientCertificate: ""
+  # A ConfigMap with your company's CAs in the key ca.crt. The console trusts them in addition to
+  # the public CAs: for alerts, single sign-on, and PostgreSQL with sslrootcert=system.
+  caConfigMap: ""
   # The host names of your Ingress. localhost and the names of the Service are always allowed.
   hosts: []
   # Set this behind an Ingress that terminates TLS and sets X-Forwarded-Proto. Plain HTTP, as

@@ -46,6 +46,7 @@ EFFECTS: dict[str, tuple[Any, list[str], str, Any]] = {
     "operator.resources": (LIMITS, [OPERATOR], f"{CONTAINER}.resources.limits.cpu", "7"),
     "console.endpoints": ("a:1,b:1", [CONSOLE], f"{CONTAINER}.args", ["--endpoints=a:1,b:1"]),
     "console.clientCertificate": ("a", [CONSOLE], f"{POD}.volumes.2.secret.secretName", "a"),
+    "console.caConfigMap": ("a", [CONSOLE], f"{POD}.volumes.3.configMap.name", "a"),
     "console.etcdCluster": ("a", [CONSOLE], f"{CONTAINER}.env.4.value", "ns/a"),
     "console.hosts": (
         ["a.example"],
@@ -104,6 +105,14 @@ def test_every_value_changes_its_objects() -> None:
     for name, (_, changed, path, expected) in EFFECTS.items():
         assert [field(objects[key], path) for key in changed] == [expected] * len(changed), name
     assert not [key for key in objects if key.startswith(("ClusterRole", "Secret"))]
+
+
+def test_company_ca_is_mounted_and_trusted_with_the_public_ones() -> None:
+    container = field(render({"console.caConfigMap": "a"})[CONSOLE], CONTAINER)
+    variables = {variable["name"]: variable["value"] for variable in container["env"]}
+    assert variables["SSL_CERT_FILE"] == field(container, "volumeMounts.-1.mountPath") + "/ca.crt"
+    assert variables["SSL_CERT_DIR"] == "/etc/ssl/certs"
+    assert "SSL_CERT" not in template({}).stdout
 
 
 def test_operator_is_scraped() -> None:

@@ -73,6 +73,11 @@ spec:
             {{- if $console.etcdCluster }}
             - {name: KEYDECK_MANAGED_CLUSTER, value: {{ .Release.Namespace }}/{{ $console.etcdCluster }}}
             {{- end }}
+            {{- if $console.caConfigMap }}
+            - {name: SSL_CERT_FILE, value: /etc/keydeck/ca/ca.crt}
+            # The public CAs. With only SSL_CERT_FILE, the client for S3 would ignore them.
+            - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
+            {{- end }}
             {{- range $console.env }}
             - {{ toJson . }}
             {{- end }}
@@ -88,10 +93,16 @@ spec:
             {{- if $certificate }}
             - {name: tls, mountPath: /etc/etcd/tls, readOnly: true}
             {{- end }}
+            {{- if $console.caConfigMap }}
+            - {name: ca, mountPath: /etc/keydeck/ca, readOnly: true}
+            {{- end }}
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: keydeck-console}}
         - {name: tmp, emptyDir: {}}
         {{- with $certificate }}
         - {name: tls, secret: {secretName: {{ . }}, defaultMode: 0440}}
+        {{- end }}
+        {{- with $console.caConfigMap }}
+        - {name: ca, configMap: {name: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}}
         {{- end }}
 {{- end }}
