@@ -71,6 +71,7 @@ def main(
         signal.signal(number, lambda *_: stopped.set())
     # These slow imports come after the signal handlers, because a container's first process (PID 1)
     # discards signals until it has handlers.
+    from httpx2 import Timeout
     from lightkube import Client, KubeConfig
     from prometheus_client import start_http_server
 
@@ -85,7 +86,9 @@ def main(
     client = Client(config, field_manager=FIELD_MANAGER)
     controller = Controller(client, Settings(image, certificate_days * SECONDS_PER_DAY), clock, log)
     identity = f"{socket.gethostname()}-{os.getpid()}"
-    lease = LeaderLease(client, lease_namespace, identity, lease_seconds, clock, log)
+    # A stalled request must time out early enough for another attempt.
+    lease_client = Client(config, field_manager=FIELD_MANAGER, timeout=Timeout(lease_seconds / 3))
+    lease = LeaderLease(lease_client, lease_namespace, identity, lease_seconds, clock, log)
     is_ipv6 = ":" in os.environ.get("KUBERNETES_SERVICE_HOST", "")
     all_addresses = "::" if is_ipv6 else "0.0.0.0"
     start_http_server(metrics_port, listen or all_addresses)

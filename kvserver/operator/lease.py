@@ -57,7 +57,9 @@ class LeaderLease:
     def keep_renewing(self, stopped: threading.Event, on_lost: Callable[[], None]) -> None:
         """Renew the Lease until `stopped` is set. If the Lease is about to expire, call `on_lost`
         and return."""
-        while not stopped.wait(min(self._renew_seconds, self._seconds_left())):
+        started = self._clock.monotonic()
+        while not stopped.wait(self._pause_after(started)):
+            started = self._clock.monotonic()
             if self._seconds_left() > 0:
                 # Renew in a thread, because a request's timeout can exceed the time that is left.
                 renewal = threading.Thread(target=self._try_acquire_or_renew, daemon=True)
@@ -66,6 +68,11 @@ class LeaderLease:
             if self._seconds_left() <= 0:
                 on_lost()
                 return
+
+    def _pause_after(self, started: float) -> float:
+        """The interval counts from a renewal's start, so one that timed out is repeated at once."""
+        seconds = started + self._renew_seconds - self._clock.monotonic()
+        return max(0, min(seconds, self._seconds_left()))
 
     def _seconds_left(self) -> float:
         return self._valid_until - self._clock.monotonic()

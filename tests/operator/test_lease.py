@@ -42,6 +42,21 @@ def test_failed_renewal_is_repeated_while_the_lease_is_valid(failures: int, is_l
     assert len(lost_at) == is_lost and all(at < LEASE_SECONDS for at in lost_at)
 
 
+def test_renewal_that_times_out_is_repeated_at_once() -> None:
+    timeline: Any = Timeline(0)
+    create = timeline.api.create
+
+    def time_out_once(_: Any) -> None:
+        timeline.now += 7
+        timeline.api.create = create
+        raise httpx2.ReadTimeout("no response")
+
+    timeline.api.create = time_out_once
+    lease = LeaderLease(timeline.api, "n", "a", LEASE_SECONDS, timeline, NULL_LOGGER)
+    lease.keep_renewing(timeline, lambda: pytest.fail("the Lease was lost"))
+    assert timeline.api.create == create
+
+
 def test_lease_is_lost_while_a_renewal_hangs(monkeypatch) -> None:
     api: Any = FakeApi()
     is_answered, is_lost = threading.Event(), threading.Event()

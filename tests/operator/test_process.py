@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.members.servers import wait_until
+
 pytestmark = pytest.mark.integration
 
 SECONDS_MAX = 60
@@ -25,6 +27,7 @@ class LeaseApi(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.holders: list[str] = []
         self.is_silent = False
+        self.stalls_next_request = False
         self.is_watched = threading.Event()
         self.closing = threading.Event()
 
@@ -33,7 +36,10 @@ class Handler(BaseHTTPRequestHandler):
     server: LeaseApi
 
     def do_GET(self) -> None:
-        if "/leases" in self.path and not self.server.is_silent:
+        if "/leases" in self.path and self.server.stalls_next_request:
+            self.server.stalls_next_request = False
+            self.server.closing.wait()
+        elif "/leases" in self.path and not self.server.is_silent:
             self._respond(404, {"code": 404, "message": "not found"})
         else:
             self.server.is_watched.set()
@@ -87,6 +93,18 @@ def test_operator_exits_if_its_renewal_gets_no_response(api: LeaseApi, tmp_path:
         _, log = operator.communicate(timeout=SECONDS_MAX)
     assert operator.returncode == 1 and "lost the leader election Lease" in log
     assert "" not in api.holders  # another replica may hold the Lease by now
+
+
+def test_operator_keeps_the_lease_if_one_request_stalls(api: LeaseApi, tmp_path: Path) -> None:
+    with running_operator(api, tmp_path, seconds=10) as operator:
+        assert api.is_watched.wait(SECONDS_MAX)
+        api.stalls_next_request = True
+        wait_until(lambda: not api.stalls_next_request, SECONDS_MAX, "the stalled request")
+        before = len(api.holders)
+        wait_until(
+            lambda: len(api.holders) > before + 1 or operator.poll(), SECONDS_MAX, "renewals"
+        )
+        assert operator.poll() is None
 
 
 def test_terminated_operator_releases_the_lease(api: LeaseApi, tmp_path: Path) -> None:
