@@ -6,6 +6,7 @@ import math
 import os
 import re
 import secrets
+from collections.abc import Iterator
 from importlib.util import find_spec
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
@@ -28,8 +29,9 @@ VARIABLES = {
     ),
     "KEYDECK_DATABASE_URL": Variable(
         "",
-        "The console's database, as `sqlite:///PATH` or `postgresql://USER:PASSWORD@HOST/NAME`. "
-        "The default is an SQLite file in the data directory.",
+        "The console's database, as `sqlite:///PATH` or `postgresql://USER:PASSWORD@HOST/NAME`, "
+        "whose query may have libpq's parameters. The default is an SQLite file in the data "
+        "directory.",
     ),
     "KEYDECK_SNAPSHOT_DIR": Variable(
         "", "The directory for saved backups. The default is `snapshots` in the data directory."
@@ -260,20 +262,22 @@ def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
             "KEYDECK_DATABASE_URL selects PostgreSQL, but its driver is not installed. Install"
             " Keydeck with the postgres extra: pip install '.[postgres]'"
         )
-    if not parts.path.strip("/"):
-        raise ValueError("KEYDECK_DATABASE_URL needs a database name: postgresql://HOST/NAME")
     _ignore_inaccessible_home()
     options = {"connect_timeout": "5", "tcp_user_timeout": "15000", "keepalives_idle": "5"}
-    options |= parse_qsl(parts.query)
-    if "," in (hosts or options.get("host", "")):
+    options |= _query_parameters(parts)
+    name = options.pop("dbname", unquote(parts.path.lstrip("/")))
+    if not name and "service" not in options:
+        raise ValueError("KEYDECK_DATABASE_URL needs a database name: postgresql://HOST/NAME")
+    hosts = options.pop("host", hosts)
+    if "," in hosts + options.get("hostaddr", ""):
         options.setdefault("target_session_attrs", "read-write")  # skip the standbys
     return {
         "ENGINE": "console.database",
-        "NAME": unquote(parts.path.lstrip("/")),
-        "USER": unquote(parts.username or ""),
-        "PASSWORD": unquote(parts.password or ""),
+        "NAME": name,
+        "USER": options.pop("user", unquote(parts.username or "")),
+        "PASSWORD": options.pop("password", unquote(parts.password or "")),
         "HOST": hosts,
-        "PORT": ports,
+        "PORT": options.pop("port", ports),
         "OPTIONS": options,
         "DISABLE_SERVER_SIDE_CURSORS": True,  # a pooler may change the session between two reads
     }
@@ -291,6 +295,18 @@ def _split_database_url(url: str) -> tuple[SplitResult, str, str]:
     hosts = ",".join(unquote(server.hostname or "") for server in servers)
     ports = ",".join(str(server.port or "") for server in servers)
     return urlsplit(before + after), hosts, ports
+
+
+def _query_parameters(parts: SplitResult) -> Iterator[tuple[str, str]]:
+    """Read a URL's query as libpq does, for which `+` and a password's `#` are plain characters."""
+    query = parts.query
+    if parts.fragment and re.search(r"password=[^&]*$", query):
+        query += f"#{parts.fragment}"
+    for name, value in parse_qsl(query.replace("+", "%2B")):
+        if name == "options":  # `urlencode` writes the spaces around `-c` as `+`
+            yield name, re.sub(r"(?<=-c)\+|\+(?=-)", " ", value)
+        else:
+            yield ("sslmode", "require") if (name, value) == ("ssl", "true") else (name, value)
 
 
 def _ignore_inaccessible_home() -> None:

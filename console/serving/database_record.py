@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from itertools import cycle
 from pathlib import Path
 
 from django.conf import settings
@@ -53,6 +54,6 @@ def _configured_database() -> str:
         with contextlib.suppress(ValueError):
             path = path.relative_to(settings.DATA_DIR.resolve())
         return f"the SQLite file {path}"
-    addresses = zip(database["HOST"].split(","), database["PORT"].split(","), strict=True)
+    addresses = zip(database["HOST"].split(","), cycle(database["PORT"].split(",")))
     servers = ",".join(f"{host or 'localhost'}:{port or 5432}" for host, port in addresses)
     return f"the PostgreSQL database {database['NAME']} at {servers}"

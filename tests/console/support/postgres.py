@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 
 from kvserver.testing.ports import free_ports
-from tests.support.access.certificates import Authority
+from tests.support.access.certificates import Authority, Identity
 from tests.support.members.servers import wait_until
 from tests.support.programs.tools import system_program
 from tests.support.tiers import Tier, missing, require_tier
@@ -24,7 +24,7 @@ from tests.support.tiers import Tier, missing, require_tier
 
 class Postgres:
     def __init__(self, directory: Path) -> None:
-        require_tier(Tier.SYSTEM, "PostgreSQL")
+        require_tier(Tier.INTEGRATION, "PostgreSQL")
         versions = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
         if not versions:
             missing("PostgreSQL", "install the package postgresql")
@@ -51,9 +51,10 @@ class Postgres:
         self.stop()
         self.start()
 
-    def offer_tls(self) -> None:
+    def offer_tls(self, identity: Identity | None = None) -> None:
         data = self.directory / "data"
-        for path in Authority().issue("postgres", "127.0.0.1").write(data, "server"):
+        identity = identity or Authority().issue("postgres", "127.0.0.1")
+        for path in identity.write(data, "server"):
             path.chmod(0o600)
             os.chown(path, data.stat().st_uid, -1)
         self.configure(ssl="on")
