@@ -188,6 +188,12 @@ class Period:
         origin = self.series[0].origin
         return self.snapshots[0].index == 0 and origin is not None and not origin.parent
 
+    def has_regained(self, loss: Loss) -> bool:
+        """Whether `loss` notes a missing first snapshot that has been put back into this period."""
+        is_back = self.has_first_snapshot or self.snapshots[0].time <= loss.end.time
+        is_own = any(series.name == loss.series for series in self.series)
+        return loss.is_of_first_snapshot and is_back and is_own
+
     @property
     def problem(self) -> str:
         return "; ".join(problem for series in self.series for problem in series.problems)
@@ -467,14 +473,19 @@ class Catalog:
     @property
     def candidates(self) -> list[Period]:
         """The periods from which a restore of the newest state can choose: the last period of each
-        timeline. If there are several, a person must choose.
+        timeline. If there are several, a person must choose, and every status must say so.
 
+        An earlier timeline counts even if it has lost its snapshots, because the newest timeline
+        may come from a cluster that has lost its data. Its period here has no snapshot either.
         Timelines with an earlier cluster ID are omitted, because a person has already replaced that
         cluster by a restore."""
-        periods = [
-            period for period in self.periods if period.cluster_id == self.newest().cluster_id
-        ]
-        return _last_of_each_timeline(periods)
+        if not self.periods:
+            return []
+        newest = self.newest()
+        cut_off = (Period(self.target, (series,)) for series in self.cut_off)
+        periods = [*(one for one in cut_off if one.timeline < newest.timeline), *self.periods]
+        periods = [period for period in periods if period.cluster_id == newest.cluster_id]
+        return sorted(_last_of_each_timeline(periods), key=lambda period: period.series[-1].name)
 
     def of_timeline(self, timeline: int) -> Catalog:
         """Return the catalog of one timeline. Raises `NotRestorable` if there is none."""
@@ -523,29 +534,14 @@ class Catalog:
         elif revision:
             moment = self._at_revision(revision)
         else:
-            moment = self._newest_moment()
+            _require_one_timeline(self.candidates, "the backup has")
+            moment = newest.at_revision(newest.last_revision)
         notes = list(moment.notes)
         if moment.period.problem:
             notes.append(f"{moment.period.problem}.")
         if time is None and not revision:
             notes += self._notes_on_unusable_series(newest)
         return replace(moment, notes=tuple(notes))
-
-    def _newest_moment(self) -> Moment:
-        _require_one_timeline(self.candidates, "the backup has")
-        newest = self.newest()
-        # A damaged older timeline may not be among the candidates. A person must still choose,
-        # because the newest timeline may come from a cluster that has lost its data.
-        for series in self.cut_off:
-            timeline = format.timeline_of(series.name)
-            if timeline < newest.timeline and format.cluster_of(series.name) == newest.cluster_id:
-                raise NotRestorable(
-                    f"timeline {timeline} has no usable snapshot, and timeline {newest.timeline} "
-                    f"may lack data that timeline {timeline} had. To continue anyway, add "
-                    f"--timeline {newest.timeline}, or remove timeline {timeline} with "
-                    "`kvctl backup delete`"
-                )
-        return newest.at_revision(newest.last_revision)
 
     def _notes_on_unusable_series(self, period: Period) -> list[str]:
         """Return a note on the last series after `period` that can't be restored, if any."""
@@ -714,7 +710,7 @@ def read_catalog(target: Target) -> Catalog:
     for name in recorded - names:
         files = format.list_users(target, name)
         has_changed_users = any(file.index and not file.is_copy for file in files)
-        if has_changed_users or any(format.list_changes(target, name)):
+        if has_changed_users or _end_in_names(target, name, format.BEGINNING).revision:
             names.add(name)
 
     def read(name: str) -> Series:
@@ -781,11 +777,22 @@ def _read_series(
         head_problem = f"{format.HEADS}/{name} is missing in {target.url}"
     except Damaged as error:
         head_problem = str(error)
-    end = origin.parent_end if origin else format.BEGINNING
-    for file in format.list_changes(target, name):
-        end = Point(file.last, file.first_time_ms)
+    start = format.BEGINNING
+    if origin:
+        start = origin.parent_end if origin.parent else origin.start
+    end = _end_in_names(target, name, start)
     users_files = max((file.index + 1 for file in format.list_users(target, name)), default=0)
     if origin or end.revision or users_files:
         problems.append(head_problem)
     head = Head(end.revision, end.time, users_files=users_files)
     return Series(name, origin, head, whole, tuple(problems), truncated)
+
+
+def _end_in_names(target: Target, series: str, end: Point) -> Point:
+    """Advance `end` to the last revision that a file of changes or of the index has in its name.
+    The changes may be lost, but the cluster did have that revision."""
+    for file in format.list_changes(target, series, also_damaged=True):
+        end = Point(file.last, file.first_time_ms)
+    for part in format.list_index(target, series, end.revision):
+        end = Point(part.last, end.time_ms)
+    return end

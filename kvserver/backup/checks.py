@@ -82,8 +82,7 @@ class Stretch:
         if loss.object_name.startswith(format.SNAPSHOTS):
             return loss.object_name == self.snapshot.name
         if loss.is_of_first_snapshot:
-            is_back = self.period.has_first_snapshot or self.snapshot.time <= loss.end.time
-            return is_back and loss.series in self.series
+            return self.period.has_regained(loss)
         if loss.is_of_users and loss.end.revision:
             return loss.end == Point.at(self.snapshot.revision, self.snapshot.time)
         is_inside = self.snapshot.revision <= loss.end.revision < self.until

@@ -56,7 +56,7 @@ class Coverage:
     def lost_text(self) -> str:
         """A sentence that names the last lost extents, or ""."""
         lost = [f"from {extent}" for extent in self.extents if extent.is_lost]
-        more = f" and {len(lost) - 3} earlier times" if len(lost) > 3 else ""
+        more = f" and {len(lost) - 3} more before that" if len(lost) > 3 else ""
         return f"The time {', '.join(lost[-3:])}{more} can't be restored." if lost else ""
 
 
@@ -70,6 +70,7 @@ def coverage_of(
     noted = [*format.list_losses(catalog.target), *unstored]
     losses = [loss for loss in noted if loss.series in catalog.series]
     for period in catalog.periods:
+        losses = [loss for loss in losses if not period.has_regained(loss)]
         if lists_all:
             for snapshot, until in period.stretches:
                 losses += period.loss_between(snapshot, until)

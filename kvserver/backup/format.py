@@ -72,6 +72,8 @@ LOSSES = "losses"
 TIMELINES = "timelines"
 INIT = "init"
 MARKER = f"{INIT}/keydeck-backup"
+UNKNOWN_SURPLUS = 2**63
+"""The `surplus_min` of a head that an early release wrote, or that was derived from other files."""
 NAME_DIGEST_BYTES = 8
 DIGEST_BYTES = hashlib.sha256().digest_size
 
@@ -256,7 +258,7 @@ class Head:
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
     """The number of `UsersFile`s that the series has stored."""
-    surplus_min: int = 2**63
+    surplus_min: int = UNKNOWN_SURPLUS
     """A lower bound of the cluster's Raft index minus its revision, at `time`. This difference
     falls only in a restore, so a lower value later proves a restore."""
     has_snapshot: bool = False
@@ -476,8 +478,7 @@ class Loss(NamedTuple):
         if self.object_name:
             return f"{self.object_name} is damaged"
         if not self.end.revision:
-            since = time_text(self.end.time)
-            return f"a snapshot is gone, so the time from {since} to the next can't be restored"
+            return f"the snapshot that the changes from {time_text(self.end.time)} need is missing"
         return f"the changes of revision {self.end.revision + 1} are missing"
 
     @classmethod

@@ -14,9 +14,10 @@ that proves nothing, by downloading a snapshot. The outcomes are:
      again counts as lost, because applications also refill an emptied cluster.
 3. Otherwise a new timeline begins. Retention keeps the last state of the old timeline.
 
-If the backup's newest state is damaged, the same rules apply to its readable parts, but the series
-always begins a new period. The cluster's own records stand in for the unreadable revisions. A new
-timeline begins unless the head is intact, and the comparison covers the last revision.
+If the backup's newest state is damaged, the same rules apply to its readable parts, and the series
+always begins a new period. The cluster's own records stand in for the unreadable revisions, which
+would hide a rollback. So the cluster must also *prove* that it has made the backup's last write: by
+that write's events, by their digest in the head, or by its author and time in the index.
 
 A cluster with another ID is accepted only if --restored-from names the old ID, and the cluster's
 Raft log proves a restore. The rule is strict because, from then on, a restore of the newest state
@@ -37,7 +38,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import BinaryIO, NamedTuple
 
-from kvserver.backup import format
+from kvserver.backup import format, index
 from kvserver.backup.catalog import Catalog, Moment, Period, Series
 from kvserver.backup.checks import is_damaged, is_intact
 from kvserver.backup.errors import Damaged, ForeignBackup
@@ -99,34 +100,39 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
 
     Raises `ForeignBackup` if the target belongs to another cluster, and another `BackupError` or
     `CallFailed` if the backup or the cluster can't be read."""
-    after = catalog.newest().series[-1].name if catalog.periods else ""
-    cut_off = [series for series in catalog.cut_off if series.name > after]
-    if cut_off and format.cluster_of(cut_off[-1].name) == sample.cluster_id:
-        return _place_after_damage(source, catalog, cut_off[-1], sample)
-    if not catalog.periods:
+    last = _last_series(catalog, sample.cluster_id)
+    if last is None:
         return Place(catalog.next_number)
-    period = catalog.newest()
-    if period.cluster_id == restored_from and sample.cluster_id != restored_from:
+    if format.cluster_of(last.name) != sample.cluster_id:
+        if format.cluster_of(last.name) != restored_from:
+            advice = _advice_for_other_cluster(catalog, sample.cluster_id, restored_from)
+            check_cluster_id(catalog, sample.cluster_id, advice)
         _check_restored(catalog, sample)
         return Place(catalog.next_number, reason=RESTORED)
-    advice = _advice_for_other_cluster(catalog, sample.cluster_id, restored_from)
-    check_cluster_id(catalog, sample.cluster_id, advice)
-    if sample.revision < period.last_revision:
+    if sample.revision < last.end.revision:
         return Place(catalog.next_number, reason=OTHER_DATA)
-    comparison = _compare_cluster(source, period, sample)
-    last = period.series[-1]
-    if comparison.is_damaged:
-        return _place_after_damage(source, catalog, last, sample)
-    if comparison.is_compacted and _has_log_gone_back(last, sample):
-        return Place(catalog.next_number, reason=OTHER_DATA)
+    comparison = _compare_cluster(source, catalog, last, sample)
+    # The surplus is the Raft index minus the revision. Only a restore makes it fall.
+    if sample.surplus_max < last.head.surplus_min < format.UNKNOWN_SURPLUS:
+        comparison = comparison._replace(has_new_log=True)
     if comparison.why_timeline_ends:
         return Place(catalog.next_number, reason=comparison.why_timeline_ends)
+    timeline = format.timeline_of(last.name)
+    if comparison.is_damaged:
+        return Place(timeline, reason=DAMAGED)
     if comparison.is_compacted:
-        reason = f"the cluster has compacted the changes after revision {period.last_revision}"
-        return Place(period.timeline, reason=reason)
+        reason = f"the cluster has compacted the changes after revision {last.end.revision}"
+        return Place(timeline, reason=reason)
     if _is_clock_in_doubt(catalog, sample.answered):
-        return Place(period.timeline, reason="the clock was set")
-    return Place(period.timeline, last if last.origin else None)
+        return Place(timeline, reason="the clock was set")
+    return Place(timeline, last if last.origin else None)
+
+
+def _last_series(catalog: Catalog, cluster_id: int) -> Series | None:
+    """Return the end of the newest period, or a later series of this cluster that is cut off."""
+    ends = [period.series[-1] for period in catalog.periods[-1:]]
+    ends += [one for one in catalog.cut_off[-1:] if format.cluster_of(one.name) == cluster_id]
+    return max(ends, key=lambda series: series.name, default=None)
 
 
 def _advice_for_other_cluster(catalog: Catalog, cluster_id: int, restored_from: int) -> str:
@@ -152,48 +158,25 @@ def _check_restored(catalog: Catalog, sample: Sample) -> None:
         )
 
 
-def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparison:
-    if sample.compact_revision <= period.last_revision and has_equal_hash(source, period):
+def _compare_cluster(source: Source, catalog: Catalog, last: Series, sample: Sample) -> Comparison:
+    """Compare the cluster with the end of the `last` series, or with what remains of it."""
+    period = catalog.newest() if last.name in catalog.usable else None
+    if period and sample.compact_revision <= last.end.revision and has_equal_hash(source, period):
         return Comparison()
     with temporary_file() as file:
-        return compare(source.download(file, sample.revision), file, period)
-
-
-def _place_after_damage(source: Source, catalog: Catalog, last: Series, sample: Sample) -> Place:
-    """Return where the next series belongs if the end of the `last` series can't be restored."""
-    timeline = format.timeline_of(last.name)
-    if not _knows_log(last.head):  # without its head, the series may have had more revisions
-        reason = DAMAGED
-    elif _has_log_gone_back(last, sample):
-        reason = OTHER_DATA
-    else:
-        with temporary_file() as file:
-            snapshot = source.download(file, sample.revision)
-            comparison = _compare_remains(snapshot, file, catalog.of_timeline(timeline), last)
-        reason = comparison.why_timeline_ends
-    if not reason:
-        return Place(timeline, reason=DAMAGED)
-    return Place(catalog.next_number, reason=reason)
-
-
-def _knows_log(head: Head) -> bool:
-    """False for a head that was derived from other files, because it is damaged or missing."""
-    return head.surplus_min != Head().surplus_min
-
-
-def _has_log_gone_back(series: Series, sample: Sample) -> bool:
-    """Whether the cluster has begun a new Raft log since the end of a series, as in a restore.
-
-    The *surplus* is the cluster's Raft index minus its revision. Each new revision needs a Raft
-    entry, so the surplus never falls while the cluster keeps its log."""
-    return series.origin is not None and sample.surplus_max < series.head.surplus_min
+        snapshot = source.download(file, sample.revision)
+        if period and not (comparison := compare(snapshot, file, period)).is_damaged:
+            return comparison
+        timeline = catalog.of_timeline(format.timeline_of(last.name))
+        return _compare_remains(source, snapshot, file, timeline, last.head)
 
 
 def unchanged_users(target: Target, parent: Series, sample: Sample) -> Users | None:
     """Return the last users of `parent` if the sampled cluster still has them. Raises
     `TargetError`."""
     files = format.list_users(target, parent.name)
-    if not files or _has_log_gone_back(parent, sample):  # a restored cluster repeats versions
+    may_be_restored = sample.surplus_max < parent.head.surplus_min
+    if not files or may_be_restored:  # a restored cluster repeats versions
         return None
     state = max(file.state for file in files)
     copies = [file for file in files if file.is_copy and file.state == state]
@@ -207,13 +190,10 @@ def begin_timeline(catalog: Catalog, reason: str) -> None:
     """Store and log the `reason` why the next series begins a new timeline. Raises
     `TargetError`."""
     format.write_reason(catalog.target, catalog.next_number, reason)
-    ended = catalog.newest()
     log.warning(
-        "timeline %d begins, because %s; timeline %d ends at revision %d, which is kept",
+        "timeline %d begins, because %s; the earlier timelines are kept",
         catalog.next_number,
         reason,
-        ended.timeline,
-        ended.last_revision,
     )
 
 
@@ -245,11 +225,13 @@ class Comparison(NamedTuple):
     """The result of comparing a cluster with the newest state of its backup."""
 
     is_damaged: bool = False
-    """The backup is too damaged for a comparison."""
+    """The backup's newest state can't be restored."""
+    lacks_proof: bool = False
+    """Because of the damage, nothing proves that the cluster has made the backup's last write."""
     differs: bool = False
     """The cluster never had the backup's state."""
     has_new_log: bool = False
-    """The cluster has gained more revisions than Raft entries since the backup's snapshot, so it
+    """The cluster has gained more revisions than Raft entries since a snapshot or a head, so it
     was restored. Comparing keys may not show a restore: after a compaction, a lost key looks the
     same as a deleted key."""
     is_compacted: bool = False
@@ -261,12 +243,10 @@ class Comparison(NamedTuple):
     def why_timeline_ends(self) -> str:
         """Why the cluster may have lost data, or "" if the comparison shows no loss. Continuous
         backups and single snapshots share this decision."""
-        if self.differs:
+        if self.differs or (self.has_new_log and (self.is_compacted or self.is_damaged)):
             return OTHER_DATA
-        if self.is_damaged:
+        if self.lacks_proof:
             return DAMAGED
-        if self.is_compacted and self.has_new_log:
-            return OTHER_DATA
         return KEYS_GONE if self.lacks_many_keys else ""
 
 
@@ -279,17 +259,17 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
             comparison = _compare_keys(snapshot, image, state.history(), last)
             return comparison._replace(has_new_log=_has_new_log(snapshot, image, state))
     except Damaged:
-        return Comparison(is_damaged=True, differs=snapshot.revision < last)
+        return Comparison(is_damaged=True, lacks_proof=True, differs=snapshot.revision < last)
 
 
 def _compare_remains(
-    snapshot: StoredSnapshot, file: BinaryIO, timeline: Catalog, series: Series
+    source: Source, snapshot: StoredSnapshot, file: BinaryIO, timeline: Catalog, head: Head
 ) -> Comparison:
-    """Compare a cluster's snapshot with the readable parts of a timeline that ends with `series`:
-    its last intact snapshot, the intact changes after that, and the digest in the head."""
+    """Compare a cluster and its snapshot with the readable parts of a timeline: its last intact
+    snapshot, the intact changes after that, its last `head`, and its index."""
     target = timeline.target
-    last = max(one.end.revision for one in timeline.series.values())
-    head = series.head
+    named = [stored.revision for one in timeline.series.values() for stored in one.truncated]
+    last = max(named + [one.end.revision for one in timeline.series.values()])
     image = SnapshotFile("", file.fileno()).image
     base = next((one for one in reversed(timeline.snapshots) if is_intact(target, one)), None)
     files, holes = _readable_changes(timeline, base.revision if base else 0, last)
@@ -297,20 +277,33 @@ def _compare_remains(
         (record for record in _history(image) if _is_in(holes, main_of(record[0]))),
         _history_in(target, files, last),
     ]
-    is_restored = False
+    has_new_log = False
     with temporary_space(), ExitStack() as stack:
         if base:
             period = Period(target, (timeline.series[base.series],))
             state = stack.enter_context(open_state(Moment(period, base, base.revision, base.time)))
             histories.append(state.history())
-            is_restored = _has_new_log(snapshot, image, state)
+            has_new_log = _has_new_log(snapshot, image, state)
         history = heapq.merge(*histories, key=lambda record: record[0])
         comparison = _compare_keys(snapshot, image, history, last, holes)
     has_digest = bool(head.digest) and snapshot.compact_revision < head.revision
-    if is_restored or (has_digest and _digest_at(image, head.revision) != head.digest):
+    if has_digest and _digest_at(image, head.revision) != head.digest:
         return Comparison(differs=True)
-    is_shown = has_digest or not (comparison.is_compacted or _is_in(holes, last))
-    return comparison._replace(is_damaged=not is_shown)
+    has_events = bool(base or files) and not (comparison.is_compacted or _is_in(holes, last))
+    has_proof = has_events or has_digest or _has_same_author(source, timeline, last)
+    return comparison._replace(is_damaged=True, lacks_proof=not has_proof, has_new_log=has_new_log)
+
+
+def _has_same_author(source: Source, timeline: Catalog, revision: int) -> bool:
+    """Whether the members and the index agree on when and by which client `revision` was written.
+    The members keep these records after a compaction. A snapshot doesn't contain them."""
+    author = source.authors(range(revision, revision + 1)).by_revision.get(revision)
+    for name in timeline.series:
+        file = next(format.list_index(timeline.target, name, revision - 1), None)
+        if author and author.time and file and file.first <= revision:
+            with suppress(Damaged):
+                return index.read(timeline.target, file).author(revision) == author
+    return False
 
 
 def _readable_changes(

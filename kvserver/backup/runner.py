@@ -307,14 +307,16 @@ class Runner:
     async def _check_regularly(self) -> None:
         """Read the stored objects back. The writer takes a new snapshot if a loss requires one."""
         checker = Checker(self.target, self.source.clock)
+        seconds = self.policy.check_seconds
+        await wait_until(lambda: self.progress.has_begun, seconds, self.policy.poll_seconds)
         while True:
-            await asyncio.sleep(self.policy.check_seconds)
             if checker.target is not self.target:
                 checker = Checker(self.target, self.source.clock)
             if self._writer and not self.stopping.is_set():
                 with self.progress.retried("check"):
                     while await in_thread(checker.check):
                         self.progress.is_damage_new = True
+            await asyncio.sleep(seconds)
 
     def _trusted_time(self) -> float:
         """Return the Unix time as if the recent leaps of the clock hadn't happened."""

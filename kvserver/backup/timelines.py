@@ -42,12 +42,17 @@ class Timeline:
 def describe_timeline(catalog: Catalog, number: int) -> Timeline:
     """Describe a timeline. This downloads its last state, to count the keys. Raises `BackupError`
     if the timeline doesn't exist or the download fails."""
-    periods = catalog.of_timeline(number).periods
-    last = periods[-1]
+    timeline = catalog.of_timeline(number)
     reason = "the backup was started" if number == 1 else "of something that wasn't recorded"
     with suppress(Damaged):
         reason = format.read_reason(catalog.target, number)
+    if not timeline.periods:
+        series = list(timeline.series.values())
+        start = min(one.origin.start.time if one.origin else one.end.time for one in series)
+        return Timeline(number, reason, start, series[-1].end.time, series[-1].end.revision, None)
+    first = timeline.periods[0]
+    last = timeline.periods[-1]
     keys = None
     with suppress(Damaged):
         keys = count_keys(last.at_revision(last.last_revision))
-    return Timeline(number, reason, periods[0].start, last.end, last.last_revision, keys)
+    return Timeline(number, reason, first.start, last.end, last.last_revision, keys)

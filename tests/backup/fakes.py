@@ -134,11 +134,16 @@ class FakeCluster:
         self.starts = 0
         self.failing: set[str] = set()
         """Contains "all", "snapshots" or "leases" while those calls fail."""
+        self.records_authors = True
         self._surplus = 1000
+        self._written_at: dict[bytes, int] = {}
+        """The Unix time of each encoded event."""
 
     def change(self, **fields: Any) -> None:
         self.data = replace(self.data, **fields)
         self.past.append((self.clock.wall(), self.data))
+        for event in self.data.events[-1:]:
+            self._written_at.setdefault(event.SerializeToString(), int(self.clock.wall()))
 
     def put(self, key: bytes, lease: int = 0) -> None:
         """Write a value that no other write has."""
@@ -188,14 +193,16 @@ class FakeCluster:
         """A change's author is named like the value that it wrote."""
         self.check()
         events = self.data.events[revisions.start - 2 : revisions.stop - 2]
-        return Authors(
-            {
-                kv.mod_revision: changes_pb2.Author(
-                    revision=kv.mod_revision, user=kv.value.decode(), request="Txn"
-                )
-                for kv in (event.kv for event in events)
-            }
-        )
+        found = {
+            event.kv.mod_revision: changes_pb2.Author(
+                revision=event.kv.mod_revision,
+                time=self._written_at.get(event.SerializeToString(), 0),
+                user=event.kv.value.decode(),
+                request="Txn",
+            )
+            for event in events
+        }
+        return Authors(found if self.records_authors else {})
 
     def get_lease(self, lease: int) -> rpc_pb2.LeaseTimeToLiveResponse:
         self.check("leases")

@@ -16,8 +16,10 @@ from kvserver.backup import (
     Checker,
     Extent,
     Retention,
+    SeveralTimelines,
     TargetError,
     coverage_of,
+    describe_timeline,
     format,
     init_backup,
     open_target,
@@ -108,10 +110,7 @@ def test_after_random_damage_all_that_is_called_restorable_restores(world: World
         for folder in rng.sample(folders, 3):
             if names := names_in(world.objects, folder):
                 name = rng.choice([names[-1], rng.choice(names)])
-                is_last_head = folder == "heads" and name == names[-1]
-                if is_last_head and is_stopped:  # that begins a timeline, as a test below shows
-                    continue
-                if not is_last_head:  # else it is rewritten
+                if folder != "heads" or is_stopped or name != names[-1]:  # else it is rewritten
                     intact.setdefault(name, world.objects[name])
                 damage(world.objects, name, rng.choice(("overwrite", "truncate", "remove")))
         if is_stopped:
@@ -167,22 +166,28 @@ def test_missing_first_snapshot_is_reported_until_it_is_put_back(
     assert world.running[-1][0].progress.timelines == 1
 
     world.objects[name] = snapshot
+    assert not coverage_of(world.catalog()).losses
     world.settle()
     assert read_keys(world.catalog().find(time=time), ALL) == kvs
-    assert not coverage_of(world.catalog()).losses
+    assert not names_in(world.objects, "losses")
+
+
+def damage_last(world: World, folders: str, how: str = "overwrite") -> None:
+    for folder in folders.split():
+        damage(world.objects, names_in(world.objects, folder)[-1], how)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize("cluster", ["same", "restored", "rolled back", "emptied"])
-@pytest.mark.parametrize("folder", ["changes", "snapshots"])
-def test_damage_at_a_start_begins_a_timeline_unless_the_data_is_shown_equal(
-    world: World, folder: str, cluster: str, is_compacted: bool
+@pytest.mark.parametrize("folders", ["changes", "snapshots", "heads snapshots", "heads changes"])
+def test_damage_at_a_start_begins_a_timeline_only_for_other_data(
+    world: World, folders: str, cluster: str, is_compacted: bool
 ) -> None:
     write_keys(world, 2)
     early = world.cluster.data
     write_keys(world)
     world.stop()
-    damage(world.objects, names_in(world.objects, folder)[-1])
+    damage_last(world, folders)
     if cluster != "same":
         world.cluster.restore(Data() if cluster == "emptied" else early)
     if cluster != "restored":
@@ -194,12 +199,109 @@ def test_damage_at_a_start_begins_a_timeline_unless_the_data_is_shown_equal(
     world.start()
     world.settle()
     catalog = world.catalog()
-    assert len(catalog.candidates) == (1 if cluster == "same" and not is_compacted else 2)
+    assert len(catalog.candidates) == (1 if cluster == "same" else 2)
     assert "can't be restored" in coverage_of(catalog).lost_text
 
 
+@pytest.mark.parametrize("how", ["overwrite", "truncate", "remove"])
+@pytest.mark.parametrize("later_writes", [0, 3, None])
+def test_rollback_of_the_changes_that_were_lost_with_the_head_begins_a_timeline(
+    world: World, later_writes: int | None, how: str
+) -> None:
+    """Only the index has the last revision. The cluster writes the same key again, or with None,
+    isn't rolled back."""
+    write_keys(world)
+    early = world.cluster.data
+    write_keys(world, 1)
+    world.stop()
+    damage_last(world, "heads changes", how)
+    if later_writes is not None:
+        world.cluster.restore(early)
+        world.cluster.append_entries(5)
+        write_keys(world, later_writes)
+    world.start()
+    world.settle()
+    assert len(world.catalog().candidates) == (1 if later_writes is None else 2)
+
+
+@pytest.mark.parametrize(
+    ("folders", "is_compacted", "timelines"),
+    [
+        ("heads", False, 1),
+        ("heads", True, 1),
+        ("heads snapshots", False, 1),
+        ("changes", False, 1),
+        ("heads changes", False, 2),
+        ("changes", True, 2),
+        ("snapshots", True, 2),
+    ],
+)
+def test_without_authors_only_the_data_can_show_that_the_cluster_continues(
+    world: World, folders: str, is_compacted: bool, timelines: int
+) -> None:
+    world.cluster.records_authors = False
+    write_keys(world)
+    world.stop()
+    damage_last(world, folders)
+    write_keys(world, 2)
+    if is_compacted:
+        world.cluster.change(compacted=world.cluster.data.revision)
+    world.start()
+    world.settle()
+    assert len(world.catalog().candidates) == timelines
+
+
+def test_losing_every_record_of_the_last_write_begins_a_timeline(world: World) -> None:
+    write_keys(world)
+    world.stop()
+    damage_last(world, "heads changes index")
+    world.start()
+    world.settle()
+    assert len(world.catalog().candidates) == 2
+
+
+@pytest.mark.parametrize("folders", ["", "changes"])
+def test_head_of_an_early_release_begins_no_timeline(world: World, folders: str) -> None:
+    write_keys(world)
+    world.stop()
+    [series] = world.catalog().series.values()
+    early_head = format.Head(series.head.revision, series.head.time, series.head.revision)
+    format.write_head(FakeTarget(world.objects), series.origin, early_head)
+    damage_last(world, folders)
+    write_keys(world, 2)
+    world.cluster.change(compacted=world.cluster.data.revision)
+    world.start()
+    world.settle()
+    assert len(world.catalog().candidates) == 1
+
+
+def test_timeline_without_a_snapshot_counts_wherever_a_restore_needs_a_choice(world: World) -> None:
+    write_keys(world)
+    world.stop()
+    damage_last(world, "snapshots", "remove")
+    world.cluster.restore(Data())
+    world.start()
+    world.settle()
+    with pytest.raises(SeveralTimelines):
+        world.catalog().find()
+    assert world.running[-1][0].progress.timelines == 2
+    assert "damaged data at revision 6" in str(describe_timeline(world.catalog(), 1))
+
+
+def test_first_check_does_not_wait_for_the_interval(world: World) -> None:
+    write_keys(world)
+    world.wait(POLICY.snapshot_seconds)
+    name = names_in(world.objects, "changes")[0]
+    world.stop()
+    damage(world.objects, name)
+    world.policy = replace(POLICY, check_seconds=10 * SETTLE_SECONDS)
+    world.start()
+    world.settle()
+    assert [loss.object_name for loss in format.list_losses(world.target)] == [name]
+
+
 def test_damaged_backup_without_its_head_begins_a_timeline(world: World) -> None:
-    """Nothing shows how far the series went, so retention must keep it."""
+    """Only the index shows how far the series went."""
     write_keys(world, 2)
     early = world.cluster.data
     before = set(names_in(world.objects, "changes"))

@@ -467,7 +467,7 @@ def test_damage_of_the_old_timeline_does_not_choose_the_emptied_cluster(world: W
     world.settle()
     for snapshot in old_snapshots:
         world.objects[snapshot.name] = b"truncated"
-    with pytest.raises(NotRestorable, match="timeline 1 has no usable snapshot"):
+    with pytest.raises(SeveralTimelines, match="timeline 1 ends with revision 2"):
         world.catalog().find()
 
 

@@ -321,9 +321,6 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         lines.append(coverage.lost_text)
     if coverage.damage:
         lines.append(f"The newest state can't be fully restored, because {coverage.damage}.")
-    else:
-        lines.append(f"The newest restorable time was {_age_text(age)}.")
-    problems = list(dict.fromkeys([*listed_problems(catalog), *map(str, coverage.losses)]))
     timelines = []
     if len(catalog.candidates) > 1:
         timelines = [describe_timeline(catalog, period.timeline) for period in catalog.candidates]
@@ -331,6 +328,9 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             "A restore needs a choice between these timelines:",
             *_timeline_choice_lines(timelines),
         ]
+    elif not coverage.damage:
+        lines.append(f"The newest restorable time was {_age_text(age)}.")
+    problems = list(dict.fromkeys([*listed_problems(catalog), *map(str, coverage.losses)]))
     data = {
         "lagSeconds": abs(age),
         "periods": rows,
@@ -522,10 +522,7 @@ def _deletion_lines(catalog: Catalog, timeline: int) -> Iterator[str]:
 
     restorable = {period.timeline for period in catalog.periods}
     yield "To be deleted:"
-    if timeline in restorable:
-        yield f"  {describe_timeline(catalog, timeline)}"
-    else:
-        yield f"  Timeline {timeline}, which has no usable snapshot."
+    yield f"  {describe_timeline(catalog, timeline)}"
     yield "To be kept:"
     for other in sorted(restorable - {timeline}):
         yield f"  {describe_timeline(catalog, other)}"
