@@ -105,14 +105,10 @@ def catalogs(cluster: Cluster) -> list[backup.Catalog]:
     return [backup.read_catalog(target) for target in targets_of(cluster)]
 
 
-def periods(cluster: Cluster) -> list[backup.Period]:
-    """Return the periods of all targets. The newest one is last."""
-    return [period for catalog in catalogs(cluster) for period in catalog.periods]
-
-
 def required_periods(cluster: Cluster) -> list[backup.Period]:
-    """Like `periods`, but raises `NotRestorable` with the reason if there are none."""
-    if found := periods(cluster):
+    """Return the periods of all targets, the newest last. Raises `NotRestorable` with the reason if
+    there are none."""
+    if found := [period for catalog in catalogs(cluster) for period in catalog.periods]:
         return found
     if any(map(backup.is_initialized, targets_of(cluster))):
         raise backup.NotRestorable("the continuous backup has stored nothing yet")
@@ -140,6 +136,8 @@ def find(
     all_periods = required_periods(cluster)
     catalog = backup.Catalog(all_periods[-1].target, tuple(all_periods), {})
     if time is None:
+        if not revision:  # the newest state is the one that kvctl restores from the last target
+            catalog = backup.read_catalog(catalog.target)
         with _noting_damage(cluster):
             return catalog.find(revision=revision)
     # Pages show the end of a recording as a whole second, of which the backup covers only a part.

@@ -25,7 +25,7 @@ from console.domain.alerts import (
 )
 from console.models import Cluster, ContinuousBackup
 from kvserver.admin.health.model import Severity
-from kvserver.backup import Catalog, Coverage, Extent, Period, coverage_of, is_initialized
+from kvserver.backup import Coverage, Extent, Period, coverage_of, is_initialized
 from kvserver.errors import BackupError
 
 SERVICE_STATE_AGE_MAX = timedelta(seconds=60)
@@ -65,6 +65,8 @@ class BackupState:
     """Why the newest state can't be restored, or "" if it can."""
     damage_report: str = ""
     """What is damaged and which time is lost, if that is current or was found recently."""
+    needs_choice: bool = False
+    """Whether a restore of the newest state is refused until a person chooses a timeline."""
     read_at: datetime = field(default_factory=now)
 
     @property
@@ -133,14 +135,16 @@ def backup_state(cluster: Cluster) -> BackupState:
         text = f"The state of the continuous backup is unknown: {error}."
         unreadable = backup_failure(UNREADABLE, text, CHECKS_MIN)
         return BackupState(setting, [], [unreadable], is_readable=False)
+    candidates = next((one.candidates for one in reversed(catalogs) if one.periods), [])
     errors = {"failing": setting.error, "missing users": users}
     failures = [_failure(cause, error) for cause, error in errors.items() if error]
     return BackupState(
         setting,
         _spans([extent for coverage in coverages for extent in coverage.extents]),
-        [*failures, *_timeline_notice(periods)],
+        [*failures, *_timeline_notice(candidates)],
         damage=coverages[-1].damage if coverages else "",
         damage_report=" ".join(filter(None, map(_damage_report, coverages))),
+        needs_choice=len(candidates) > 1,
     )
 
 
@@ -151,11 +155,10 @@ def _damage_report(coverage: Coverage) -> str:
         return ""
     with continuous_backup.local_times():
         lost = coverage.lost_text or ("" if coverage.damage else "No keys are lost.")
-    present = "can't be fully" if coverage.damage else "can be"
-    return (
-        f"The continuous backup has damaged or missing files. {lost} Its newest state {present} "
-        f"restored. Check the backup's storage: {coverage.damage or recent[-1]}."
-    )
+    cause = coverage.damage or recent[-1]
+    present = "The newest state can't be fully restored." if coverage.damage else ""
+    sentences = (f"A check of the continuous backup found that {cause}.", lost, present)
+    return f"{' '.join(filter(None, sentences))} Check the backup's storage."
 
 
 def _failure(cause: str, error: str) -> Problem:
@@ -174,16 +177,13 @@ def state_for_page(cluster: Cluster, *, is_refresh: bool) -> BackupState:
     return state
 
 
-def _timeline_notice(periods: list[Period]) -> list[Problem]:
+def _timeline_notice(candidates: list[Period]) -> list[Problem]:
     """Report it if a restore would have to choose between several timelines (different histories of
     the cluster)."""
-    if not periods:
+    if len(candidates) < 2:
         return []
-    target = periods[-1].target
-    catalog = Catalog(target, tuple(period for period in periods if period.target == target), {})
-    if len(catalog.candidates) == 1:
-        return []
-    url, ended = shlex.quote(target.url), catalog.candidates[-2].timeline
+    url = shlex.quote(candidates[-1].target.url)
+    ended = candidates[-2].timeline
     text = (
         "A restore needs a choice between timelines, because the cluster may have lost data. "
         f"Compare them with `kvctl backup list {url}`. If data is lost, restore it from timeline "

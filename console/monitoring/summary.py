@@ -104,6 +104,11 @@ class Summary:
         return self.continuous_status == "on" and age is not None and age < LAG_MAX.total_seconds()
 
     @property
+    def is_backup_unknown(self) -> bool:
+        """Whether the last check, if there was one, leaves open that there is a backup."""
+        return self.continuous_status in ("", "unknown", "starting")
+
+    @property
     def backup_seconds(self) -> float | None:
         return (datetime.now(UTC) - self.backup_at).total_seconds() if self.backup_at else None
 

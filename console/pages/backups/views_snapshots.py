@@ -83,8 +83,8 @@ def _save_continuous(request: ConsoleRequest, fields: dict[str, Any], changes: s
     was_on = ContinuousBackup.of(request.cluster).is_on
     values = {"is_on": is_on, "keep_days": fields["days"], "error": ""}
     ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
-    if not is_on:  # Clusters shows the result of the last check
-        BackupCheck.objects.filter(cluster=request.cluster).update(continuous_status="off")
+    if is_on != was_on:  # Clusters shows the result of the last check, which is now out of date
+        BackupCheck.objects.filter(cluster=request.cluster).update(continuous_status="")
     if is_on == was_on:
         action = "change backup retention"
         text = f"Days to keep is now {fields['days']}."

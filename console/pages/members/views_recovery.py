@@ -101,6 +101,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "continuous": continuous,
         "is_continuous_unknown": not state.is_readable,
         "is_continuous_damaged": bool(state.damage),
+        "is_earlier_timeline_lost": state.needs_choice and not earlier_spans,
         "has_newer_backup": snapshot and not is_continuous_newer,
         "earlier": earlier_spans[0] if earlier_spans else None,
         "download_commands": download_commands,

@@ -59,7 +59,9 @@ class Backups:
             self.revision = client.put(b"/lost", b"1").header.revision
             for _ in range(3):
                 self.take_scheduled_snapshot()
-            self.wait_for(lambda: continuous_backup.periods(self.cluster))
+            self.wait_for(
+                lambda: any(one.periods for one in continuous_backup.catalogs(self.cluster))
+            )
             client.delete(b"/lost")
         self.intact = [settings.SNAPSHOT_DIR / row.file for row in self.cluster.snapshots.all()]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -16,7 +17,8 @@ from console.jobs import runner, scheduler
 from console.models import LOCAL, Alert, AuditRow, ContinuousBackup, Snapshot, SnapshotSchedule
 from console.monitoring.alerts import check_backups
 from console.monitoring.continuous_backup import backup_state
-from kvserver.backup import coverage_of, open_target, read_catalog
+from kvserver.backup import coverage_of, delete_timeline, open_target, read_catalog
+from kvserver.backup.format import write_head
 from tests.backup.helpers import files_in, write_series
 from tests.console.support.clock import clock_ahead
 from tests.console.support.pages import cell, fact, select, states, text_of
@@ -154,6 +156,39 @@ def test_alert_about_a_timeline_stays_while_the_disk_is_away(cluster, settings, 
     (tmp_path / "away").rename(settings.SNAPSHOT_DIR)
     assert firing() == ["New timeline: data may be lost"]
     assert Alert.objects.filter(kind="new-timeline").count() == 1
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_present_that_needs_a_choice_is_not_called_restorable(cluster, as_admin, has_snapshot):
+    root = turn_on(cluster)
+    target = open_target(str(root))
+    write_series(target, int(now().timestamp()) - 3600, range(2, 8), [2])
+    [series] = read_catalog(target).series.values()
+    write_head(target, series.origin, replace(series.head, has_snapshot=True))
+    if not has_snapshot:
+        target.delete(series.snapshots[0].name)
+    write_series(target, int(now().timestamp()) - 30, range(2, 3), [2], timeline=2)
+    assert "New timeline: data may be lost" in firing()
+    lead = text_of(as_admin.get(PAGE), "#continuous .lead")
+    assert lead.startswith("Recorded until ")
+    assert "several timelines" in problem(as_admin.post(RESTORE, NOW, follow=True))
+    chosen = NOW | {"revision": lead.removeprefix("Recorded until ")}
+    assert "Restore all keys" in text_of(as_admin.post(RESTORE, chosen, follow=True), "h1")
+    warning = "earlier-cluster" if has_snapshot else "timeline-lost"
+    assert warning in states(as_admin.get(RECOVERY, {"restore": ""}))
+
+    delete_timeline(target, 1, now().timestamp())
+    assert text_of(as_admin.get(PAGE), "#continuous .lead").startswith("Restorable until ")
+    assert "Restore all keys" in text_of(as_admin.post(RESTORE, NOW, follow=True), "h1")
+
+
+def test_clusters_says_none_only_after_a_check_has_found_no_backup(as_admin) -> None:
+    assert backup_column(as_admin) == "Unknown"
+    check_backups()
+    assert backup_column(as_admin) == "None"
+    form = {"is_continuous": "on", "days": "7", "every": "2", "unit": "hours", "keep_count": "3"}
+    as_admin.post(SETTINGS, form)
+    assert backup_column(as_admin) == "Unknown"
 
 
 def test_cause_that_follows_another_gets_its_own_alert(cluster, as_admin, settings) -> None:
