@@ -76,6 +76,28 @@ def test_unknown_guide_lists_the_choices(words: list[str], error: str) -> None:
     assert result.err.startswith(f"Error: {error}")
 
 
+@pytest.mark.parametrize(
+    ("words", "heading"),
+    [
+        ("errors permission denied", "### `etcdserver: permission denied`"),
+        ("errors Bootstrapped already", "### `member … has already been bootstrapped`"),
+        ("recovery root password", "## Root's password is lost"),
+        ("maintenance defragment", "## Defragment"),  # other headings have this word too
+        ("alerts EtcdSlowDisk", "## Prometheus alerts"),  # only in the section's text
+    ],
+)
+def test_section_is_found_by_its_words(words: str, heading: str) -> None:
+    result = call("guide", *words.split())
+    assert (result.code, result.out.partition("\n")[0]) == (0, heading)
+
+
+def test_words_of_several_headings_list_only_those_sections() -> None:
+    result = call("guide", "errors", "learner")
+    assert (result.code, result.out) == (128, "")
+    assert result.err.startswith('Error: several sections match "learner"; choose one of: ')
+    assert "rpc-not-supported-for-learner" in result.err and "no-leader" not in result.err
+
+
 @pytest.mark.integration
 def test_fatal_error_of_the_server_names_a_guide(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()

@@ -294,7 +294,13 @@ _define_flags(
 
 _define_flags(
     AUTH,
-    ("auth-token", STRING, "simple", "Type of auth tokens: simple, or jwt,option=value,…"),
+    (
+        "auth-token",
+        STRING,
+        "simple",
+        "Type of auth tokens: simple, or JWTs as in jwt,sign-method=RS256,priv-key=FILE. Further "
+        "options are pub-key=FILE and ttl=DURATION (5m). All members need the same key.",
+    ),
     ("bcrypt-cost", UINT, "10", "Cost of password hashes, 4 to 31."),
     ("auth-token-ttl", UINT, "300", "Seconds until an unused simple token expires."),
 )

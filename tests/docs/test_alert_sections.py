@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
+import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import yaml
@@ -14,7 +17,11 @@ from kvserver import guides
 from kvserver.admin.health.finding_ids import FindingId
 from kvserver.admin.health.latency_checks import SLOW_SECONDS
 from kvserver.admin.health.member_checks import NO_STATUS_FINDINGS
+from kvserver.client import Client
+from kvserver.testing import running_member
+from tests.docs.examples import read_examples
 from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.tools.cli.calling import call
 
 
 def literal_kinds() -> Iterator[str]:
@@ -68,3 +75,20 @@ def test_recipes_that_alerts_link_to_begin_with_clusters_of_keydeck_init() -> No
         step = re.search(r"(?m)^(\$ )?(kvserver|kvutl|openssl|issue|kvctl member) ", text)
         if step and topic not in ("production", "restore", "upgrade", "kubernetes"):
             assert "keydeck init" in text[: step.start()], f"{topic}#{anchor}"
+
+
+@pytest.mark.integration
+def test_export_before_discarding_one_of_two_clusters_has_all_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sections = guides.sections(guides.topics()["alerts"])
+    [export] = read_examples(next(part.text for part in sections if part.anchor == "two-clusters"))
+    keys = ["/shop/currency", "traefik/http/routers/shop/rule"]
+    monkeypatch.chdir(tmp_path)
+    with running_member() as member, Client(member.endpoint) as client:
+        for key in keys:
+            client.put(key, "1")
+        _, *arguments = shlex.split(re.sub(r"https://\S+", member.endpoint, export.code))
+        assert call(*arguments).code == 0
+    lines = (tmp_path / "all-keys.ndjson").read_text().splitlines()
+    assert [json.loads(line)["key"] for line in lines] == keys

@@ -210,7 +210,7 @@ def test_recipe_for_leaked_ca_keys_ends_their_access(systems, tmp_path, monkeypa
     recipe = section("production", "replace-the-cas")
     recipe = recipe.replace("10.0.0.1", m2.address).replace("/mnt/backup", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    with m2.client() as client, open("data.db", "wb") as file:
+    with m2.client() as client, open("backup.db", "wb") as file:
         client.add_user("intruder", "secret")
         client.snapshot(file)
     output = "".join(map(m2.keydeck, re.findall(r"(?m)^keydeck (.*)", recipe)))

@@ -358,7 +358,7 @@ class Year:
         """Go back too far, and then to a later time of the cluster that was replaced."""
         m2, m3, m5 = (self.m[number] for number in (2, 3, 5))
         early = self.keys(m2)
-        m2.run("kvctl snapshot save backup.db")
+        self.type(m2, "kvctl snapshot save backup.db")
         m2.run("kvctl put /shop/orders/later paid")
         late = self.keys(m2)
         later = self.backed_up_time()

@@ -24,7 +24,7 @@ REFILL = Remedy(
     "Move this directory and any --wal-dir away. Then start the member with "
     "--initial-cluster-state existing and all members in --initial-cluster, so that it gets the "
     "data from the other voter",
-    "recovery#a-member-is-down",
+    "recovery#a-member-has-lost-its-data",
 )
 SALVAGE = Remedy(
     "Keep this directory, and salvage its intact data, because the cluster has no other voter",

@@ -120,9 +120,15 @@ ADVICE = (
         "Try again when the learner runs and has caught up. If it doesn't, check its peer URL and "
         "read its log",
     ),
+    Advice("too large lease TTL", "A lease can last up to 9,000,000,000 seconds"),
+    Advice(
+        "root user does not (exist|have root role)",
+        "First create the user root, and grant it the role root",
+        "users#enable-authentication",
+    ),
     Advice("user name not found", "To see the users: kvctl user list"),
     Advice("role name not found", "To see the roles: kvctl role list"),
-    Advice('"restore" for "kvctl snapshot"', "Use kvutl snapshot restore", "backup"),
+    Advice('"restore" for "kvctl snapshot"', "Use kvutl snapshot restore", "restore"),
     Advice('"status" for "kvctl snapshot"', "Use kvutl snapshot status", "backup"),
     Advice('"verify" for "kvctl snapshot"', "Use kvutl snapshot verify", "backup"),
 )

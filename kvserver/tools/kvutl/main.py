@@ -19,8 +19,12 @@ from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, salvage, snapshot
 from kvserver.tools.kvutl.options import OPTIONS, UtlSettings
 
-GUIDES = {"snapshot": "backup", "migrate": "migration#move-back-to-etcd"}
-"""Maps a command to the guide that is suggested when the command fails."""
+GUIDES = {
+    "restore": "restore#if-you-run-kvserver-yourself",
+    "snapshot": "backup",
+    "migrate": "migration#move-back-to-etcd",
+}
+"""Maps a command to the guide that is suggested when the command fails. The first match counts."""
 
 
 class RootGroup(Group):
@@ -56,12 +60,14 @@ for _command in (
 
 
 def run(arguments: Sequence[str]) -> int:
-    link = next((GUIDES[word] for word in arguments if word in GUIDES), "")
+    link = next((link for word, link in GUIDES.items() if word in arguments), "")
     guide = [f"Guide: {guides.command(link)}"] if link else []
 
     def advise(message: str) -> list[str]:
         if "expected sha256" in message:
             return ["Hint: The file is damaged. Copy it again, or use another backup.", *guide]
+        if message.startswith("invalid database"):
+            return ["Hint: The file isn't a snapshot, or its beginning is damaged.", *guide]
         calls_cluster = "save" in arguments
         return advice_for(message) if calls_cluster else guide
 
