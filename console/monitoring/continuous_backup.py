@@ -150,12 +150,12 @@ def backup_state(cluster: Cluster) -> BackupState:
 
 def _damage_report(coverage: Coverage) -> str:
     since = (now() - DAMAGE_REPORTED).timestamp()
-    recent = [str(loss) for loss in coverage.losses if loss.found_at > since]
+    recent = [loss for loss in coverage.losses if loss.found_at > since]
     if not (coverage.damage or recent):
         return ""
     with continuous_backup.local_times():
-        lost = coverage.lost_text or ("" if coverage.damage else "No keys are lost.")
-    cause = coverage.damage or recent[-1]
+        lost = coverage.lost_text
+        cause = coverage.damage or str(recent[-1])
     present = "The newest state can't be fully restored." if coverage.damage else ""
     sentences = (f"A check of the continuous backup found that {cause}.", lost, present)
     return f"{' '.join(filter(None, sentences))} Check the backup's storage."

@@ -165,6 +165,14 @@ def losses_around(catalog: Catalog, revision: int) -> Iterator[Loss]:
                 yield from Stretch(period, until, snapshot).read()
 
 
+def missing_snapshots(catalog: Catalog) -> Iterator[Loss]:
+    """Yield a loss for the first of each chain of series that no snapshot leads to."""
+    cut_off = {series.name: series for series in catalog.cut_off}
+    for name, series in cut_off.items():
+        if series.origin and series.origin.parent not in cut_off:
+            yield Loss(name, Point.at(0, series.start))
+
+
 def is_intact(target: Target, snapshot: StoredSnapshot) -> bool:
     """Check a snapshot's digest without a temporary file, because the disk may be full. Raises
     `Damaged` if the snapshot is missing, or `TargetError`."""

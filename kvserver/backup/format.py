@@ -478,7 +478,8 @@ class Loss(NamedTuple):
         if self.object_name:
             return f"{self.object_name} is damaged"
         if not self.end.revision:
-            return f"the snapshot that the changes from {time_text(self.end.time)} need is missing"
+            since = time_text(self.end.time)
+            return f"a snapshot is gone, so the time from {since} to the next can't be restored"
         return f"the changes of revision {self.end.revision + 1} are missing"
 
     @classmethod

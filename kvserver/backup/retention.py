@@ -18,7 +18,7 @@ from itertools import pairwise
 
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
-from kvserver.backup.checks import is_intact, note_losses
+from kvserver.backup.checks import is_intact, missing_snapshots, note_losses
 from kvserver.backup.errors import Damaged, NotRestorable, TargetError
 from kvserver.backup.format import Loss, Point, StoredSnapshot, UsersFile, time_text
 from kvserver.backup.target import PARTIAL, Target
@@ -65,21 +65,19 @@ def _protected_timelines(
     catalog: Catalog, is_recent: Callable[[str], bool]
 ) -> tuple[set[int], list[Loss]]:
     """Return the timelines whose recent or last changes can't be restored because an object is
-    missing, and a loss for each missing snapshot that another snapshot follows.
+    missing, and a loss for each missing snapshot.
 
     Retention deletes nothing of these timelines: if the object is put back, a restore may need any
     of their other objects."""
     protected = set()
-    losses = []
-    cut_off = {series.name: series for series in catalog.cut_off}
-    for name, series in cut_off.items():
+    losses = list(missing_snapshots(catalog))
+    cut_off = {series.name for series in catalog.cut_off}
+    for name in cut_off:
         timeline = format.timeline_of(name)
         later = (period for period in catalog.periods if period.series[-1].name > name)
         is_last = all(period.timeline != timeline for period in later)
         if is_recent(name) or is_last:
             protected.add(timeline)
-        if series.origin and series.origin.parent not in cut_off and not is_last:
-            losses.append(Loss(name, Point.at(0, series.start)))
     for period in catalog.periods:
         series = period.series[0]
         first = period.snapshots[0]

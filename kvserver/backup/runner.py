@@ -21,7 +21,7 @@ from itertools import pairwise
 
 from kvserver.backup import format, lineage
 from kvserver.backup.catalog import Catalog, read_catalog
-from kvserver.backup.checks import Checker, losses_around, note_losses
+from kvserver.backup.checks import Checker, losses_around, missing_snapshots, note_losses
 from kvserver.backup.coverage import coverage_of
 from kvserver.backup.errors import Damaged, ForeignBackup, NotInitialized, TargetError
 from kvserver.backup.initialization import is_initialized
@@ -224,6 +224,8 @@ class Runner:
 
     async def _note_gap(self, catalog: Catalog, place: lineage.Place) -> None:
         losses = list((await in_thread(coverage_of, catalog)).losses)
+        noted = {loss.series for loss in losses if loss.is_of_first_snapshot}
+        losses += [loss for loss in missing_snapshots(catalog) if loss.series not in noted]
         if place.reason == lineage.DAMAGED and catalog.periods:
             losses += await in_thread(list, losses_around(catalog, catalog.newest().last_revision))
         await in_thread(note_losses, self.target, losses, self.source.clock.wall())

@@ -288,6 +288,16 @@ def test_timeline_without_a_snapshot_counts_wherever_a_restore_needs_a_choice(wo
     assert "damaged data at revision 6" in str(describe_timeline(world.catalog(), 1))
 
 
+def test_snapshot_that_is_missing_at_a_start_is_reported_at_once(world: World) -> None:
+    write_keys(world)
+    world.stop()
+    damage_last(world, "snapshots", "remove")
+    world.policy = replace(POLICY, check_seconds=10 * SETTLE_SECONDS)
+    world.start()
+    world.settle()
+    assert "can't be restored" in coverage_of(world.catalog()).lost_text
+
+
 def test_first_check_does_not_wait_for_the_interval(world: World) -> None:
     write_keys(world)
     world.wait(POLICY.snapshot_seconds)

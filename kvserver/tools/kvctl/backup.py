@@ -395,7 +395,7 @@ def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]
         return f"{time_text(start)} to {time_text(end)}  {text}"
 
     newest = catalog.newest().timeline
-    has_older_timeline = bool(rows) and rows[0]["timeline"] != newest
+    has_older_timeline = len(catalog.candidates) > 1 or catalog.periods[0].timeline != newest
     for previous_row, row in zip([None, *rows], rows, strict=False):
         timeline = row["timeline"]
         begins_timeline = not previous_row or previous_row["timeline"] != timeline

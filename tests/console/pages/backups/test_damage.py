@@ -117,7 +117,8 @@ def test_snapshot_that_a_restore_works_around_is_reported_for_a_day(cluster, as_
     assert "Restore all keys" in text_of(as_admin.post(RESTORE, NOW, follow=True), "h1")
     page = as_admin.get(PAGE)
     assert "continuous-on" in states(page) and cell(page.text, "Period") == ["Recorded"]
-    assert "No keys are lost" in fact(page, "continuous-failure")
+    report = fact(page, "continuous-failure")
+    assert "is damaged" in report and "restored" not in report
     with clock_ahead(timedelta(hours=25)):
         assert not backup_state(cluster).damage_report
 
