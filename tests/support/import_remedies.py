@@ -63,6 +63,7 @@ DOCUMENT = {"www": '{"a": 1}'}
 CHANGED = {"www": '{"a": 2}'}
 ADDED = DOCUMENT | {"db": '{"a": 2}'}
 LIST = {"l/0": "a", "l/1": "b"}
+ITEM = {"l/0/a": "0", "l/0/b": "0"}
 PROD = {"prod/a": "0", "prod-eu/a": "0"}
 ETCDCTL_KV = '{"key": "YQ==", "value": "MQ==", "mod_revision": 2}'
 
@@ -138,8 +139,26 @@ REMEDIES = {
         {"text": line("@/a")},
         A,
     ),
-    "exported shorter list": Remedy(
-        "to delete all keys", Attempt(line("@/l/0"), JSON), {"deletes": True}, {"l/0": "1"}, LIST
+    "exported item, pruned": Remedy(
+        "to delete all keys",
+        Attempt(line("@/l/0/a"), JSON),
+        {"deletes": True},
+        {"l/0/a": "1"},
+        ITEM,
+    ),
+    "exported item, as a record": Remedy(
+        "that record alone",
+        Attempt(line("@/l/0/a"), JSON),
+        {"prefix": "@/l/0/"},
+        ITEM | {"l/0/a": "1"},
+        ITEM,
+    ),
+    "item with a relative name, as a record": Remedy(
+        "if the file has another name for it",
+        Attempt("l/0/a: 1"),
+        {"prefix": "@/l/0/", "stripped": "l/0/"},
+        ITEM | {"l/0/a": "1"},
+        ITEM,
     ),
     "record above its documents": Remedy(
         "list of entries",

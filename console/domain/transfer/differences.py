@@ -40,6 +40,7 @@ class Caution(IntFlag):
 
 
 NO_CAUTION = Caution(0)
+WITH_LEASE = Caution.LEASED | Caution.PERMANENT
 
 
 @dataclass(frozen=True, slots=True)

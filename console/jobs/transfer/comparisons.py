@@ -29,6 +29,7 @@ from console.domain.history.key_filter import KeyFilter
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, Key, read_parts
 from console.domain.transfer.differences import (
+    WITH_LEASE,
     BadPlan,
     Caution,
     Difference,
@@ -42,10 +43,10 @@ from kvserver.admin.batches import Change
 from kvserver.admin.history.changes import paired
 from kvserver.admin.imports.cluster_keys import ClusterKeys
 from kvserver.admin.imports.key_files import KeyFileEntry, key_digest, read_entries, read_items
+from kvserver.admin.imports.lists import Lists
 from kvserver.admin.imports.naming import ROOT, Wording
 from kvserver.admin.imports.plan import Missing, Row, Verdict, plan_import, syntax_warning
 from kvserver.admin.imports.scope import ImportScope
-from kvserver.admin.imports.split_check import list_of
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 from kvserver.limits import REQUEST_BYTES_MAX
 
@@ -53,10 +54,19 @@ NAMES_PER_CALL = 1000
 VALUES_PER_CALL = 64
 """The number of values that one call reads. It is small, because a value may have a megabyte."""
 WARNINGS_SHOWN = 5
-FIELD_NAMES = Wording(stripped='"Prefix in the file"', prune='"Also delete"')
+IMPORTING = Wording(
+    "import",
+    '"Prefix in the file"',
+    '"Also delete"',
+    '{} in "Import to" (and "Prefix in the file", if the file has another name for it)',
+)
+COPYING = replace(IMPORTING, action="copy", prefix='its source in "Keys under" and {} in "Copy to"')
+RESTORING = replace(IMPORTING, action="restore", prefix='{} in "Keys under"')
 
 T = TypeVar("T")
 Differences = Iterator[Difference | None]
+RestoredKeys = Iterator[tuple[bytes, Difference | None]]
+"""Each key that the source has or that is deleted, and its write."""
 
 
 def walk(reader: Reader, keys: KeyRange, revision: int, *, has_values: bool) -> Iterator[Key]:
@@ -152,7 +162,10 @@ def _cluster_keys(reader: Reader) -> ClusterKeys[Key]:
     def under(prefix: bytes) -> Iterator[Key]:
         return walk(reader, prefix_range(prefix), 0, has_values=True)
 
-    return ClusterKeys(lambda keys: reader.keys_at(keys, 0), names, under, Denied)
+    def newest_revision(key: bytes) -> int:
+        return reader.newest_revision(one_key(key))
+
+    return ClusterKeys(lambda keys: reader.keys_at(keys, 0), names, under, newest_revision, Denied)
 
 
 def from_upload(
@@ -163,7 +176,7 @@ def from_upload(
     `kind` is the file's format. `prefix` replaces `stripped` in the file's keys. With `deletes`,
     the other keys under `prefix` are deleted."""
     target = parse(prefix)
-    scope = ImportScope(target, [target] if deletes else [], parse(stripped), wording=FIELD_NAMES)
+    scope = ImportScope(target, [target] if deletes else [], parse(stripped), wording=IMPORTING)
     return _imported(reader, plan, kind, scope, _lease_checker(reader))
 
 
@@ -180,7 +193,7 @@ def from_copy(
         [target] if deletes else [],
         parse(source_prefix) or (ROOT if target else b""),
         spared=list(map(parse, spared)),
-        wording=Wording("copy"),
+        wording=COPYING,
     )
     for found in _imported(reader, plan, "ndjson", scope, _no_lease):
         yield found.under(target) if found else None
@@ -192,12 +205,7 @@ def _imported(
     """Yield the differences of `plan_import`, and record its verdict in the plan."""
     warnings = []
     folder = None
-
-    def get(names: Sequence[bytes]) -> Iterable[Key | None]:
-        plan.facts.compared_at = plan.facts.compared_at or reader.newest_revision(one_key(names[0]))
-        return reader.keys_at(names, 0)
-
-    cluster = replace(_cluster_keys(reader), get=get)
+    cluster = _cluster_keys(reader)
     with plan.source_path.open("rb") as file:
         items = read_items(file, kind, must_be_complete=bool(scope.pruned))
         for step in plan_import([("", items)], scope, cluster):
@@ -214,11 +222,7 @@ def _imported(
                 case Missing(now):
                     yield difference(None, now, _no_lease)
                 case Verdict():
-                    plan.record_verdict(step)
-    for name in plan.facts.lists:
-        with suppress(Denied):  # the user may have permission for only one item
-            reader.part(prefix_range(parse(name)), 1)
-            plan.facts.guarded_lists.append(name)
+                    plan.record_verdict(step, cluster.compared_at)
     plan.facts.folder = show(scope.naming.prefix or folder or b"")
     plan.facts.notes += warnings[:WARNINGS_SHOWN]
     if len(warnings) > WARNINGS_SHOWN:
@@ -234,53 +238,75 @@ def _require_keys(plan: Plan, source_prefix: str) -> None:
         raise BadPlan(" ".join(sentences).removesuffix("."))
 
 
-def from_backup(reader: Reader, plan: Plan, prefix: str, *, deletes: bool) -> Differences:
+def from_backup(
+    reader: Reader, plan: Plan, prefix: str, *, deletes: bool, since: int = 0
+) -> Differences:
     """Yield the differences that restore the keys in the plan's source file, with their leases.
 
     With `deletes`, the other keys under `prefix` are deleted, and the file may be empty: the folder
-    may have been empty at that time."""
+    may have been empty at that time. With `since`, the file has only the keys that this revision
+    has replaced."""
     name = parse(prefix)
     if not deletes:
         _require_keys(plan, prefix)
+    compared_at = reader.newest_revision(prefix_range(name))
+    rows = _backup_rows(reader, plan, name, deletes)
+    return _restored(reader, plan, name, compared_at, rows, since)
+
+
+def _backup_rows(reader: Reader, plan: Plan, prefix: bytes, deletes: bool) -> RestoredKeys:
     may_attach = _lease_checker(reader)
     seen: set[bytes] = set()
     with plan.source_path.open("rb") as file:
         for entry, now in _cluster_keys(reader).paired(read_entries(file, "ndjson")):
             seen.add(key_digest(entry.key))
-            found = _entry_difference(entry, now, may_attach, restores=True)
-            yield found.under(name) if found else None
+            yield entry.key, _entry_difference(entry, now, may_attach, restores=True)
     if deletes:
-        listed = walk(reader, prefix_range(name), 0, has_values=False)
+        listed = walk(reader, prefix_range(prefix), 0, has_values=False)
         for names in blocks(key.key for key in listed if key_digest(key.key) not in seen):
-            for now in reader.keys_at(names, 0):
-                found = difference(None, now, _no_lease)
-                yield found.under(name) if found else None
+            for name, now in zip(names, reader.keys_at(names, 0), strict=True):
+                yield name, difference(None, now, _no_lease)
 
 
 def to_revision(
     reader: Reader, plan: Plan, prefix: str, revision: int, *, deletes: bool
 ) -> Differences:
     """Yield the differences that restore the keys under `prefix` to their state at `revision`.
-
-    With `deletes`, keys that didn't exist at `revision` are deleted. Values are read only for keys
-    whose mod_revision has changed since then (spec/kv.md M4)."""
+    With `deletes`, keys that didn't exist at `revision` are deleted."""
     name = parse(prefix)
-    keys = prefix_range(name)
+    newest = reader.newest_revision(prefix_range(name))
+    rows = _revision_rows(reader, name, (revision, newest), deletes)
+    return _restored(reader, plan, name, newest, rows)
+
+
+def _revision_rows(
+    reader: Reader, prefix: bytes, revisions: tuple[int, int], deletes: bool
+) -> RestoredKeys:
+    """Values are read only for keys whose mod_revision has changed (spec/kv.md M4)."""
     may_attach = _lease_checker(reader)
-    revisions = (revision, reader.newest_revision(keys))
-    listings = (walk(reader, keys, at, has_values=False) for at in revisions)
+    listings = (walk(reader, prefix_range(prefix), at, has_values=False) for at in revisions)
     for block in blocks(paired(*listings)):
-        names = [
-            key
-            for key, before, after in block
-            if not (before and after and before.mod_revision == after.mod_revision)
-        ]
-        yield from [None] * (len(block) - len(names))
+        names = []
+        for key, before, later in block:
+            if before and later and before.mod_revision == later.mod_revision:
+                yield key, None
+            elif before or deletes:
+                names.append(key)
         old, now = (_versions(reader, names, at) for at in revisions)
         for key in names:
-            if old[key] or deletes:
-                found = difference(old[key], now[key], may_attach, restores=True)
-                yield found.under(name) if found else None
+            yield key, difference(old[key], now[key], may_attach, restores=True)
+
+
+def _restored(
+    reader: Reader, plan: Plan, prefix: bytes, compared_at: int, rows: RestoredKeys, since: int = 0
+) -> Differences:
+    """Yield the differences of a restore. Raises `BadPlan` if it would mix the items of a list."""
+    lists = Lists(prefix, RESTORING)
+    for key, found in rows:
+        lists.add(key, is_changed=found is not None and not found.cautions & WITH_LEASE)
+        yield found.under(prefix) if found else None
+    refusals = lists.refusals(_cluster_keys(reader), since=since)
+    plan.record_verdict(Verdict(refusals, [], [], lists.units()), compared_at)
 
 
 def _is_as_written(write: Change, old: Key | None, now: Key | None) -> bool:
@@ -328,6 +354,22 @@ def _undo_differences(
             has_changed = not all(is_intact)
             for undoing in found:
                 yield undoing.with_caution(Caution.CHANGED, when=has_changed) if undoing else None
+
+
+def _guard_units(reader: Reader, plan: Plan, units: Iterable[bytes]) -> None:
+    newest = 0
+    for unit in units:
+        newest = newest or reader.newest_revision(prefix_range(unit))
+        plan.facts.lists.setdefault(show(unit), newest)
+
+
+def _rest_of_units(reader: Reader, plan: Plan, units: dict[bytes, int]) -> Iterator[Difference]:
+    """Yield the differences that restore each list or item to its revision in `units`. An undo
+    would mix two items unless it also reverts what others have changed there since."""
+    for unit, before in units.items():
+        revisions = (before, plan.facts.lists[show(unit)])
+        rows = _revision_rows(reader, unit, revisions, deletes=True)
+        yield from (found.with_caution(Caution.CHANGED, when=True) for _, found in rows if found)
 
 
 def _steps_of(events: Iterable[Event]) -> list[list[Change]]:
@@ -386,16 +428,23 @@ def before_revision(
     )
     reader.count(keys, revision)  # fails for a future revision
     # Read all events before reading any keys, so that the watch for the events can't time out.
-    events = _events_at(reader, revision)
+    events = list(_events_at(reader, revision))
     steps = _steps_of(event for event in events if event.is_delete or not only_deleted)
     inside = [
         step
         for step in steps
         if any(write.key in keys and key_filter.shows(write.key) for write in step)
     ]
+    undone = {write.key for step in inside for write in step}
+    lists = Lists(parse(plan.facts.folder), RESTORING)
+    for event in events:
+        lists.add(event.key, is_changed=event.key in undone)
+    units = dict.fromkeys(lists.units(), revision - 1)
+    _guard_units(reader, plan, units)
     yield from _undo_differences(
         reader, inside, revision - 1, _lease_checker(reader), moves_edits=False
     )
+    yield from (found for found in _rest_of_units(reader, plan, units) if found.key not in undone)
     if len(inside) < len(steps) and not only_deleted:
         plan.facts.notes.append(
             f"Revision {revision} also changed keys that are hidden or in other folders. "
@@ -418,10 +467,10 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
 
     `applied` has the plan tokens of that job and of the jobs that resumed it, newest first."""
     seen: set[bytes] = set()
+    units: dict[bytes, int] = {}
+    undone = (_undo_differences_of_plan(reader, plan, token, units) for token in applied)
     try:
-        for found in chain.from_iterable(
-            _undo_differences_of_plan(reader, plan, token) for token in applied
-        ):
+        for found in chain(chain.from_iterable(undone), _rest_of_units(reader, plan, units)):
             names = {key_digest(change.key) for change in found.changes} if found else set()
             if seen.isdisjoint(names):
                 seen |= names
@@ -438,13 +487,18 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
             plan.facts.notes.append(f"The change's {len(applied)} jobs are undone together.")
 
 
-def _undo_differences_of_plan(reader: Reader, plan: Plan, token: str) -> Differences:
+def _undo_differences_of_plan(
+    reader: Reader, plan: Plan, token: str, units: dict[bytes, int]
+) -> Differences:
+    """Also add the lists and items to `units`, with the revision before their first write."""
     may_attach = _lease_checker(reader)
     with open_plan(token) as earlier:
-        plan.facts.lists = earlier.facts.lists
         first = next(earlier.sent(), None)
         if first is not None:
             check_cluster(reader, earlier, first.difference.key)
+        unit_of = earlier.list_guard().unit_of
+        units |= {unit: row.before for row in earlier.sent() if (unit := unit_of(row.key))}
+        _guard_units(reader, plan, units)
         for before, rows in groupby(earlier.sent(), lambda row: row.before):
             steps = (row.difference.changes for row in rows)
             yield from _undo_differences(reader, steps, before, may_attach, moves_edits=True)
@@ -456,11 +510,10 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
     may_attach = _lease_checker(reader)
     with open_plan(applied) as earlier:
         plan.facts.source = earlier.facts.source
-        plan.facts.lists = earlier.facts.lists
-        plan.facts.compared_at = earlier.facts.compared_at
-        lists = list(map(parse, earlier.facts.lists))
-        begun = {show(list_of(row.key, lists)) for row in earlier.sent()}
-        plan.facts.guarded_lists = [one for one in earlier.facts.guarded_lists if one not in begun]
+        guard = earlier.list_guard()
+        for row in earlier.sent():
+            if row.is_written:
+                guard.note_written([row.difference.change], row.before + 1)
         plan.facts.arguments = earlier.facts.arguments | plan.facts.arguments
         first = next(earlier.unwritten(), None)
         if first is not None:
@@ -469,7 +522,11 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
             names = [change.key for row in block for change in row.difference.changes]
             current = dict(zip(names, reader.keys_at(names, 0), strict=True))
             for row in block:
-                yield _recompute_difference(row.difference, current, may_attach)
+                found = _recompute_difference(row.difference, current, may_attach)
+                if row.before and not found and (now := current[row.key]):  # only unconfirmed
+                    guard.note_written([row.difference.change], now.mod_revision)
+                yield found
+        plan.facts.lists = {show(unit): revision for unit, revision in guard.revisions.items()}
 
 
 def _recompute_difference(

@@ -21,6 +21,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +31,12 @@ from django.utils.timezone import now
 
 from console.domain.byte_text import parse, show
 from console.domain.disk_space import PlanSpace
-from console.domain.transfer.differences import BadPlan, Caution, Difference
+from console.domain.transfer.differences import WITH_LEASE, BadPlan, Caution, Difference
 from console.jobs.transfer.plan_upgrade import FORMAT, upgrade
 from console.models import Job
 from kvserver.admin.batches import Change, batched_by_folder
+from kvserver.admin.imports.lists import ListGuard, mixed_units
 from kvserver.admin.imports.plan import Verdict
-from kvserver.admin.imports.split_check import list_of
 from kvserver.admin.secrets.secret_masks import labelled
 
 PREVIEW_SECONDS = 3600
@@ -108,12 +109,8 @@ class PlanFacts:
     """Whether the comparison has finished, and the plan has its rows."""
     objection: str = ""
     """Why the rows have the caution UNUSUAL."""
-    lists: list[str] = field(default_factory=list)
-    """The folders of the imported lists that change, in the order of their keys."""
-    guarded_lists: list[str] = field(default_factory=list)
-    """Those of `lists` that are written only if none of their keys is newer than `compared_at`."""
-    compared_at: int = 0
-    """The cluster's revision before an import or copy read its first key."""
+    lists: dict[str, int] = field(default_factory=dict)
+    """The lists and items that change as a whole, with the revisions for their `ListGuard`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,18 +301,19 @@ class Plan:
             (inserted.lastrowid, origin.value if origin else None, change.value),
         )
 
-    def record_verdict(self, verdict: Verdict) -> None:
-        """Store the verdict on an import or copy. A comparison calls this during `fill`, after its
-        last row. Raises `BadPlan` if the change is refused."""
+    def record_verdict(self, verdict: Verdict, compared_at: int) -> None:
+        """Store the verdict on a change. A comparison calls this during `fill`, after its last
+        row. Raises `BadPlan` if the change is refused."""
         if verdict.refusals:
             raise BadPlan(verdict.refusals[0])
         if verdict.objections:
             self.facts.objection = " ".join(f"{capfirst(text)}." for text in verdict.objections)
             self._database.execute("UPDATE rows SET cautions = cautions | ?", [Caution.UNUSUAL])
         self.facts.notes += [f"Warning: {warning}." for warning in verdict.warnings]
-        keys = self._database.execute("SELECT key FROM row_keys")
-        changed = {list_of(key, verdict.lists) for (key,) in keys}
-        self.facts.lists = [show(folder) for folder in verdict.lists if folder in changed]
+        self.facts.lists = dict.fromkeys(map(show, verdict.units), compared_at)
+
+    def list_guard(self) -> ListGuard:
+        return ListGuard({parse(unit): revision for unit, revision in self.facts.lists.items()})
 
     @property
     def is_held_back(self) -> bool:
@@ -324,19 +322,14 @@ class Plan:
         return bool(self._value(query, [Caution.UNUSUAL]))
 
     def partly_selected_list(self) -> bytes:
-        """Return the folder of a list that the selection would change only in part, or b"". A key
-        with a lease belongs to a running program, and not to the list."""
-        lists = list(map(parse, self.facts.lists))
-        if not lists:
-            return b""
-        query = f"SELECT key, is_selected FROM {ROWS} WHERE NOT cautions & ?"
-        leased = Caution.LEASED | Caution.PERMANENT
-        choices: dict[bytes, int] = {}
-        for key, is_selected in self._database.execute(query, [leased]).fetchall():
-            folder = list_of(key, lists)
-            if folder and choices.setdefault(folder, is_selected) != is_selected:
-                return folder
-        return b""
+        """Return a list or item that the selection would change only in part, or b""."""
+        query = f"SELECT key, origin FROM {ROWS} WHERE is_selected = ? AND NOT cautions & ?"
+        changed, left = (
+            self._database.execute(query, [is_selected, WITH_LEASE]).fetchall()
+            for is_selected in (True, False)
+        )
+        keys = (filter(None, chain.from_iterable(rows)) for rows in (changed, left))
+        return min(mixed_units(self.list_guard().unit_of, *keys), default=b"")
 
     def _source_name(self, key: bytes) -> bytes:
         """Return the name that a copied or imported key has in its source."""
@@ -399,8 +392,8 @@ class Plan:
             for number, key, kind, value_bytes in self._database.execute(query)
         ]
         # The comparison of a list's folder takes the place of one row. No row has the number 0.
-        lists = list(map(parse, self.facts.guarded_lists))
-        folders = {list_of(outline.key, lists) for outline in outlines} - {b""}
+        unit_of = self.list_guard().unit_of
+        folders = {unit_of(outline.key) for outline in outlines} - {b""}
         outlines += [_Outline(0, folder, "delete", 4 * len(folder)) for folder in sorted(folders)]
         for batch in batched_by_folder(outlines):
             if rows := [row for one in batch for row in self._rows("number = ?", [one.number])]:

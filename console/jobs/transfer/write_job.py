@@ -6,7 +6,7 @@ since the preview:
 
 - If the rows fit in one transaction, either all or none of them are written.
 - Otherwise, they are written in batches, and changed keys are skipped.
-- An imported list is skipped as a whole if any key in its folder has changed.
+- A list or a numbered item is skipped as a whole if any key in its folder has changed.
 
 A failed request ends the job."""
 
@@ -31,9 +31,8 @@ from console.jobs.worker import Actor, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.admin import batches
 from kvserver.admin.imports.key_files import KeyFileError
-from kvserver.admin.imports.split_check import list_of
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
-from kvserver.client.txn import Delete, Get, Txn
+from kvserver.client.txn import Delete, Txn
 from kvserver.errors import TooManyOps
 
 PLAN_LANES = (Job.Lane.KEYS, Job.Lane.COMPARE)
@@ -54,13 +53,13 @@ def has_written(job: Job) -> bool:
     return bool(step["done"] or step.get("is_unconfirmed"))
 
 
-def _txn_of(rows: Sequence[Row]) -> Txn:
-    return batches.txn_of([change for row in rows for change in row.difference.changes])
+def _changes(rows: Sequence[Row]) -> list[batches.Change]:
+    return [change for row in rows for change in row.difference.changes]
 
 
 def _command_of(cluster: Cluster, rows: Sequence[Row]) -> str:
     """Describe the write of the first rows for the audit log."""
-    command = etcdctl_for(cluster).txn(_txn_of(rows[:COMMAND_KEYS_MAX]))
+    command = etcdctl_for(cluster).txn(batches.txn_of(_changes(rows[:COMMAND_KEYS_MAX])))
     if len(rows) > COMMAND_KEYS_MAX:
         return f"# the first {COMMAND_KEYS_MAX} of {len(rows)} keys\n{command}"
     return command
@@ -83,10 +82,9 @@ def _leases_of(row: Row) -> set[int]:
 
 
 def batches_of(plan: Plan, rows: Iterator[Row]) -> Iterator[list[Row]]:
-    if plan.facts.guarded_lists:
-        return plan.selected_by_folder()
-    ops_per_row = 2 if "move" in plan.counts() else 1
-    return batches.batched(rows, batches.OPS_MAX // ops_per_row)
+    if "move" in plan.counts():
+        return batches.batched(rows, batches.OPS_MAX // 2)
+    return plan.selected_by_folder() if plan.facts.lists else batches.batched(rows)
 
 
 class _RetryingWriter(Writer):
@@ -176,8 +174,7 @@ class WriteJob(_PlanJob):
             check_cluster(self.writer, plan, first.difference.key)
             self.revision = self.writer.newest_revision(one_key(first.difference.key))
         self.rows_max = batches.OPS_MAX
-        self.lists = list(map(parse, plan.facts.lists))
-        self.guarded_lists = set(map(parse, plan.facts.guarded_lists))
+        self.guard = plan.list_guard()
         self.skipped_lists: set[bytes] = set()
         for batch in self._batches():
             # `is_split` is set if a single transaction was too large in an earlier attempt.
@@ -240,8 +237,8 @@ class WriteJob(_PlanJob):
                     self.rows_max = len(part) - 1
                 parts.extendleft(reversed(batches.halves(part)))
                 continue
-            folders = {list_of(row.key, self.lists) for row in part if row.number in changed}
-            self.skipped_lists |= folders - {b""}
+            conflicts = _changes([row for row in part if row.number in changed])
+            self.skipped_lists.update(self.guard.units(conflicts))
             changed |= self._in_lists(part, self.skipped_lists)
             self._skip([row for row in part if row.number in changed])
             if is_atomic:
@@ -250,7 +247,9 @@ class WriteJob(_PlanJob):
                 parts.appendleft(others)  # nothing was written
 
     def _in_lists(self, rows: list[Row], folders: set[bytes]) -> set[int]:
-        return {row.number for row in rows if list_of(row.key, self.lists) in folders}
+        return {
+            row.number for row in rows if folders.intersection(self.guard.units(_changes([row])))
+        }
 
     def _delete_ranges(self, rows: list[Row]) -> bool:
         """Try to delete the keys of `rows` as ranges, in one transaction. Return False if they must
@@ -285,19 +284,13 @@ class WriteJob(_PlanJob):
         used = set(chain.from_iterable(leases.values()))
         if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
             return {number for number, row_leases in leases.items() if row_leases & ended}
-        folders = {list_of(row.key, self.lists) for row in rows} & self.guarded_lists
-        ranges = list(map(prefix_range, sorted(folders)))
-        compared_at = self.plan.facts.compared_at
-        guards, writes, reads = _txn_of(rows)
-        guards += tuple(none_newer(keys, compared_at) for keys in ranges)
-        reads += tuple(Get(keys.start, keys.end, keys_only=True) for keys in ranges)
-        result = self._send(rows, Txn(guards, writes, reads), _command_of(self.job.cluster, rows))
+        txn = self.guard.txn_of(_changes(rows))
+        result = self._send(rows, txn, _command_of(self.job.cluster, rows))
         if result.succeeded:
-            self.guarded_lists -= folders  # a long list now has newer keys, and more rows follow
+            self.guard.note_written(_changes(rows), result.revision)
             return set()
         now = {key.key: key.mod_revision for answer in result.answers for key in answer.keys}
-        newer = {list_of(key, self.lists) for key in now if now[key] > compared_at}
-        return self._in_lists(rows, newer & folders) | {
+        return self._in_lists(rows, self.guard.broken_units(now)) | {
             row.number
             for row in rows
             if any(now.get(change.key, 0) != change.base for change in row.difference.changes)

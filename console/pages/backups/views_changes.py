@@ -280,7 +280,7 @@ def backup_restore(request: ConsoleRequest) -> HttpResponse:
             raise NotRestorable("; ".join([text, *map(str, timeline.log.problems)]))
         folder = show(common_folder(keys[0].key, keys[-1].key))
         title = f"Restore keys from the backup to before revision {revision.number}"
-        arguments = {"prefix": folder, "deletes": False}
+        arguments = {"prefix": folder, "deletes": False, "since": revision.number}
         facts = PlanFacts(Job.Kind.RESTORE, title, "from_backup", arguments, folder)
         facts.notes = _restore_notes(revision.entries, len(entries), len(keys))
         note(request, "compare keys", title, cluster=request.cluster)

@@ -26,6 +26,8 @@ class Wording:
     action: str = "import"
     stripped: str = "--strip-prefix"
     prune: str = "--prune"
+    prefix: str = "--prefix {} (and --strip-prefix, if the file has another name for it)"
+    """How to choose one folder as the target."""
 
 
 def key_text(key: bytes) -> str:

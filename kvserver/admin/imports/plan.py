@@ -9,7 +9,7 @@ from typing import Generic
 
 from kvserver.admin.imports.cluster_keys import ClusterKeys, K
 from kvserver.admin.imports.key_files import Item, KeyFileEntry, KeyFileError
-from kvserver.admin.imports.naming import folders_of, key_text
+from kvserver.admin.imports.naming import key_text
 from kvserver.admin.imports.neighbours import (
     UnmatchedExclusion,
     accidental_match,
@@ -17,7 +17,7 @@ from kvserver.admin.imports.neighbours import (
 )
 from kvserver.admin.imports.pruning import PrunedFolder, unusual_deletions
 from kvserver.admin.imports.scope import ImportScope
-from kvserver.admin.imports.split_check import check_splits, mixed_lists, outermost_lists
+from kvserver.admin.imports.split_check import check_splits
 from kvserver.admin.values.value_check import is_text, problem_of
 
 Source = tuple[str, Iterable[Item]]
@@ -48,8 +48,8 @@ class Verdict:
     refusals: list[str]
     objections: list[str]
     warnings: list[str]
-    lists: list[bytes]
-    """The sorted folders whose changes must be written together, or not at all."""
+    units: list[bytes]
+    """The folders whose changes must be written together, or not at all (lists.py)."""
 
 
 def plan_import(
@@ -69,20 +69,22 @@ def plan_import(
     ]
     accidental: set[bytes] = set()
     doubted: dict[str, list[bytes]] = defaultdict(list)
-    changed_folders: set[bytes] = set()
+    lists = scope.lists
     for entry, current in cluster.paired(_entries(sources, scope, cluster)):
         if entry.doubt:
             doubted[entry.doubt].append(entry.key)
-        if current and scope.only_new:
-            continue
         differs = current is None or current.value != entry.value
+        is_skipped = current is not None and scope.only_new
+        lists.add(entry.key, is_changed=differs and not entry.lease and not is_skipped)
+        if is_skipped:
+            if differs and not entry.lease:
+                lists.withheld.add(entry.key)
+            continue
         for folder in folders:
             if entry.key.startswith(folder.prefix):
                 folder.add(entry)
         for exclusion in exclusions:
             exclusion.add_entry(entry.key, overwrites=differs and current is not None)
-        if differs and not entry.lease:
-            changed_folders.update(folders_of(entry.key))
         if differs and (name := accidental_match(entry, scope)):
             accidental.add(name)
         yield Row(entry, current)
@@ -93,15 +95,17 @@ def plan_import(
 
     exclusions = [one for one in exclusions if one.name not in scope.matched_exclusions]
     for folder in folders:
-        for kv in folder.missing(cluster.under(folder.prefix)):
+        for kv in folder.missing(cluster.required_keys(folder.prefix)):
             if not kv.lease:
-                changed_folders.update(folders_of(kv.key))
+                lists.add(kv.key, is_changed=True)
                 for exclusion in exclusions:
                     exclusion.add_deletion(kv.key)
             yield Missing(kv)
 
-    scope.find_lists(changed_folders)
-    refusals = list(mixed_lists(scope, cluster))
+    for name in scope.excluded:
+        lists.add(name[:-1], is_changed=False)
+        lists.withheld.add(name[:-1])
+    refusals = lists.refusals(cluster, only_new=scope.only_new)
     if accidental:
         refusals.append(accidental_matches_text(sorted(accidental)))
     objections = list(unusual_deletions(folders, expected_deletions, scope.wording.action))
@@ -111,7 +115,7 @@ def plan_import(
     for doubt, keys in doubted.items():
         others = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
         warnings.append(f"{key_text(keys[0])}{others}: {doubt}")
-    yield Verdict(refusals, objections, warnings, outermost_lists(scope))
+    yield Verdict(refusals, objections, warnings, lists.units())
 
 
 def _entries(

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvserver.admin.imports.key_files import Item, KeyFileEntry, KeyFileError, key_digest
 from kvserver.admin.imports.key_mappings import Split
-from kvserver.admin.imports.naming import Naming, Wording, folders_of, key_text
+from kvserver.admin.imports.lists import Lists
+from kvserver.admin.imports.naming import Naming, Wording, key_text
 
 
 class ImportScope:
@@ -39,14 +40,10 @@ class ImportScope:
         self.matched_exclusions: set[bytes] = set()
         self.splits: dict[bytes, Split] = {}
         """The files' mappings and lists, by their keys in the cluster."""
-        self.lists: dict[bytes, int] = {}
-        """The length of each list, by its folder."""
+        self.lists = Lists(prefix, self.wording)
         self._imported: dict[bytes, tuple[str, int]] = {}
         """The file and the hash of the value, by the digest of the key."""
         self._hidden_folders: tuple[bytes, ...] = ()
-        self._numbers: dict[bytes, set[int] | None] = {}
-        """The children of each folder in the files, or None if one of them isn't a number."""
-        self._has_export = False
 
     @property
     def contradiction(self) -> str:
@@ -89,7 +86,6 @@ class ImportScope:
                 self._add_split(item)
                 continue
             item_count += 1
-            self._add_numbers(item)
             if self.is_excluded(item.key):
                 self.excluded_count += 1
             elif self._add_key(item.key, item.value, source):
@@ -112,26 +108,6 @@ class ImportScope:
         self._imported[digest] = source, hash(value)
         return True
 
-    def _add_numbers(self, entry: KeyFileEntry) -> None:
-        self._has_export |= entry.is_exported
-        for folder, child in zip(folders_of(entry.key), entry.key.split(b"/")[1:], strict=False):
-            if child and not (child.isdigit() and len(child) < 10):
-                self._numbers[folder] = None
-            elif child and (numbers := self._numbers.setdefault(folder, set())) is not None:
-                numbers.add(int(child))
-
-    def find_lists(self, folders: Iterable[bytes]) -> None:
-        """Add those folders to `lists` whose children in the files are exactly 0 to n-1."""
-        targets = (self.naming.prefix, *self.pruned)
-        for folder in folders:
-            numbers = self._numbers.get(folder)
-            if not numbers or max(numbers) >= len(numbers):
-                continue
-            # A hand-written file that has only the first item sets single keys of that item.
-            is_whole = len(numbers) > 1 or self._has_export or folder.startswith(self.pruned)
-            if is_whole and not any(one != folder and one.startswith(folder) for one in targets):
-                self.lists.setdefault(folder, len(numbers))
-
     def _add_split(self, split: Split) -> None:
         key = split.key
         if not key or self.is_excluded(key):
@@ -139,7 +115,8 @@ class ImportScope:
         self.splits[key] = split
         folder = key.removesuffix(b"/") + b"/"
         # Two lists at one key would be merged item by item, which neither author has meant.
-        if split.length is not None and self.lists.setdefault(folder, split.length) != split.length:
+        length = split.length
+        if length is not None and self.lists.spelled_out.setdefault(folder, length) != length:
             raise KeyFileError(f"the list {key_text(key)} is given twice, with different items")
 
     def is_excluded(self, key: bytes) -> bool:

@@ -3,28 +3,23 @@
 Each of these mistakes would leave a program with keys that it misreads:
 
 - The key of a mapping or list holds a JSON document, which the program would go on reading.
-- The keys around it are JSON documents, so the program would take its parts for documents too.
-- A list isn't replaced as a whole, because old keys below it would stay, or a part of it is
-  excluded. Its items are known only by their positions, so those keys could join another item."""
+- The keys around it are JSON documents, so the program would take its parts for documents too."""
 
 from __future__ import annotations
 
-import re
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Iterator
 from functools import cache
 
 from kvserver.admin.imports.cluster_keys import ClusterKeys, K
 from kvserver.admin.imports.key_files import KeyFileError, KeyValue
-from kvserver.admin.imports.key_mappings import item_digits
 from kvserver.admin.imports.naming import folders_of, key_text, keys_text
 from kvserver.admin.imports.scope import ImportScope
 from kvserver.admin.values.value_check import is_json
-from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.key_ranges import prefix_range
 
 SAMPLED_KEYS = 256
 """How many keys decide whether a folder holds JSON documents."""
-ITEM_NUMBER = re.compile(rb"([0-9]{1,9})(?:/|\Z)")
 DOCUMENT_ADVICE = (
     'write the file as a list of entries, such as [{"key": "NAME", "value": {"a": 1}}], or put the '
     "document's JSON in quotes"
@@ -88,10 +83,18 @@ def _records_among_documents(
             if any(map(_is_plain, keys)):
                 plain.add(folder)
                 break
-            names = [kv.key for kv in keys if is_json(kv.value or b"")]
-            # Settings may have one document in their own folder.
-            if len(names) > 1 or (names and folders_of(names[0])[-1] in folders[:-1]):
+            documents = [kv for kv in keys if is_json(kv.value or b"")]
+            if len(documents) > 1 or any(_is_like(record, kv, scope) for kv in documents):
                 yield record, folder
+
+
+def _is_like(record: bytes, document: KeyValue, scope: ImportScope) -> bool:
+    """Whether a mapping is another record of the same kind as a folder's only document: it is below
+    the document's folder, and has one of its fields. Otherwise it has settings."""
+    fields = json.loads(document.value or b"", parse_int=str)
+    if not isinstance(fields, dict) or folders_of(document.key)[-1] not in folders_of(record):
+        return False
+    return any(scope.has(record + b"/" + name.encode(errors="replace")) for name in fields)
 
 
 def _is_plain(kv: KeyValue) -> bool:
@@ -99,61 +102,3 @@ def _is_plain(kv: KeyValue) -> bool:
     if kv.key.endswith(b"/") or kv.lease:
         return False
     return kv.key.endswith(b".json") or not is_json(kv.value or b"")
-
-
-def outermost_lists(scope: ImportScope) -> list[bytes]:
-    """Return the sorted folders of the lists that aren't part of another list."""
-    folders: list[bytes] = []
-    for folder in sorted(scope.lists):
-        if not folders or not folder.startswith(folders[-1]):
-            folders.append(folder)
-    return folders
-
-
-def list_of(key: bytes, outermost: Sequence[bytes]) -> bytes:
-    """Return the one of `outermost_lists` that contains a key, or b"" if there is none."""
-    position = bisect_right(outermost, key)
-    folder = outermost[position - 1] if position else b""
-    return folder if key.startswith(folder) else b""
-
-
-def mixed_lists(scope: ImportScope, cluster: ClusterKeys[K]) -> Iterator[str]:
-    """Yield a refusal if a part of a list is excluded, or if the import would leave keys of a list
-    behind."""
-    outermost = outermost_lists(scope)
-    for excluded in scope.excluded:
-        if folder := list_of(excluded[:-1], outermost):
-            yield (
-                f"{key_text(excluded)} is part of a list, whose items get other numbers when it "
-                f"changes. Exclude the whole list, {key_text(folder)}"
-            )
-    lists = scope.lists
-    ranges = [
-        KeyRange(folder + b"0", folder + b":")  # the character after 9
-        for folder in lists
-        if not folder.startswith(scope.pruned)
-    ]
-    surplus = {
-        key
-        for key in cluster.readable_names(ranges)
-        if not scope.has(key) and _is_surplus(key, lists, scope.only_new)
-    }
-    # A key with a lease belongs to a running program. etcd omits leases from a list of names.
-    if keys := [kv.key for kv in cluster.readable_keys(sorted(surplus)) if not kv.lease]:
-        pruning = f", or use {scope.wording.prune} to delete all keys that aren't in the file"
-        yield (
-            f"a list is replaced as a whole, but the import would leave {keys_text(keys)} behind. "
-            f"Delete these keys first{'' if scope.only_new else pruning}"
-        )
-
-
-def _is_surplus(key: bytes, lists: dict[bytes, int], only_new: bool) -> bool:
-    """Whether a key that isn't in the file belongs to a list's item. With `only_new`, such a key
-    stays, unless the file would add its item again under a number with other digits."""
-    for slash in re.finditer(b"/", key):
-        number = ITEM_NUMBER.match(key, slash.end())
-        if number and (length := lists.get(key[: slash.end()])) is not None:
-            is_renumbered = int(number[1]) < length and len(number[1]) != item_digits(length)
-            if not only_new or is_renumbered:
-                return True
-    return False

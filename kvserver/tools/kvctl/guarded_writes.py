@@ -9,7 +9,8 @@ import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from kvserver.admin.batches import Change, halves, is_too_large, transactions, txn_of
+from kvserver.admin.batches import Change, halves, is_too_large, transactions
+from kvserver.admin.imports.lists import ListGuard
 from kvserver.client import CallFailed
 from kvserver.client.errors import TRANSIENT_CODES
 from kvserver.tools.cli.arguments import EXIT_FAILED, CommandFailed
@@ -25,12 +26,17 @@ Advice = Callable[[Sequence[Change]], str]
 """Returns the text that tells the user how to write the remaining changes."""
 
 
-def write_if_unmodified(connection: Connection, changes: Sequence[Change], advice: Advice) -> None:
+def write_if_unmodified(
+    connection: Connection,
+    changes: Sequence[Change],
+    advice: Advice,
+    guard: ListGuard | None = None,
+) -> None:
     """Write `changes`, in one transaction if they fit. Raises `CommandFailed` if another
     client has modified one of the keys, a request fails for good, or a signal arrives."""
     sys.stdout.flush()
     with deferred_signals() as interruption:
-        writer = _Writer(connection, changes, interruption)
+        writer = _Writer(connection, changes, interruption, guard or ListGuard({}))
         try:
             writer.write_all()
         except CallFailed as failure:
@@ -43,11 +49,16 @@ def write_if_unmodified(connection: Connection, changes: Sequence[Change], advic
 
 class _Writer:
     def __init__(
-        self, connection: Connection, changes: Sequence[Change], interruption: Interruption
+        self,
+        connection: Connection,
+        changes: Sequence[Change],
+        interruption: Interruption,
+        guard: ListGuard,
     ) -> None:
         self._connection = connection
         self._changes = changes
         self._interruption = interruption
+        self._guard = guard
         self._batches = deque(transactions(changes))
         """The transactions that remain, beginning with the current one."""
         self._written_count = 0
@@ -87,11 +98,12 @@ class _Writer:
                 text = f"interrupted by {self._interruption.name}"
                 raise CommandFailed(text, self._interruption.status)
             try:
-                if self._connection.client.txn(*txn_of(batch)).succeeded:
+                response = self._connection.client.txn(*self._guard.txn_of(batch))
+                # An earlier attempt may have been applied.
+                if response.succeeded or (self._unconfirmed_count and self._is_stored(batch)):
+                    self._guard.note_written(batch, response.header.revision)
                     return
-                if self._unconfirmed_count and self._is_stored(batch):
-                    return  # by an earlier attempt
-                raise CommandFailed("another client has changed one of the keys meanwhile")
+                raise CommandFailed("another client has changed one of the keys or lists meanwhile")
             except CallFailed as failure:
                 if failure.is_outcome_unknown:
                     self._unconfirmed_count = len(batch)

@@ -13,8 +13,9 @@ from pathlib import Path
 import click
 
 from kvserver.admin.batches import Change, Leased, request_bytes, transactions
-from kvserver.admin.imports.cluster_keys import ClusterKeys
+from kvserver.admin.imports.cluster_keys import ClusterKeys, Unreadable
 from kvserver.admin.imports.key_files import FORMATS, Item, format_of_file, read_items
+from kvserver.admin.imports.lists import ListGuard
 from kvserver.admin.imports.naming import as_folder
 from kvserver.admin.imports.plan import Missing, Row, Verdict, plan_import, syntax_warning
 from kvserver.admin.imports.scope import ImportScope
@@ -143,8 +144,12 @@ def import_keys(
         (source_name(name), _items_of(name, file_format, scope, bytes_max, keeps_line_ends))
         for name in names
     )
+    cluster = _cluster_keys(connection)
     with input_errors():
-        plan = _Plan(plan_import(sources, scope, _cluster_keys(connection), apply.expect_deletions))
+        try:
+            plan = _Plan(plan_import(sources, scope, cluster, apply.expect_deletions))
+        except Unreadable as error:
+            raise CommandFailed(f"{one_line(str(error))}. Nothing was changed") from None
     if not final_newline:
         plan.check_line_ends()
     changes = restoring_changes(connection, plan.writes, leased) + plan.deletions
@@ -172,7 +177,8 @@ def import_keys(
     elif problem := missing_permission(connection, changes):
         print(f"Warning: {problem}, and so couldn't apply these changes", file=sys.stderr)
     if changes and _is_confirmed(apply, changes, counts["delete"]):
-        write_if_unmodified(connection, changes, partial(_how_to_finish, apply, names))
+        guard = ListGuard(dict.fromkeys(plan.verdict.units, cluster.compared_at))
+        write_if_unmodified(connection, changes, partial(_how_to_finish, apply, names), guard)
         deleted = f", {counts['delete']} deleted" if counts["delete"] else ""
         print(f"{_keys(len(changes) - counts['delete'])} stored{deleted}")
 
@@ -228,7 +234,11 @@ def _cluster_keys(connection: Connection) -> ClusterKeys[KeyValue]:
         gets = [Get(keys.start, keys.end, limit, keys_only=True) for keys in ranges]
         return (kv.key for kvs in read_all(connection, gets) for kv in kvs)
 
-    return ClusterKeys(partial(read_keys, connection), names, partial(all_keys, connection), Denied)
+    def newest_revision(key: bytes) -> int:
+        return connection.client.range(key, count_only=True).header.revision
+
+    under = partial(all_keys, connection)
+    return ClusterKeys(partial(read_keys, connection), names, under, newest_revision, Denied)
 
 
 class _Plan:

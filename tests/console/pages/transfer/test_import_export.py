@@ -317,7 +317,7 @@ def test_selection_changes_a_list_as_a_whole_or_not_at_all(as_editor, store, pre
     page = import_with(as_editor, data, **fields)
     for names in (["l/0", "x"], ["l/1"]):
         refused = tick(as_editor, page, prefix, *names)
-        assert f"the list {show(prefix)}l/ " in text_of(refused, "#selection-error")
+        assert f"the list or item {show(prefix)}l/ " in text_of(refused, "#selection-error")
     tick(as_editor, page, prefix, "x")
     assert values(prefix) == before | {b"x": b"2"}
     result = tick(as_editor, import_with(as_editor, data, **fields), prefix, "l/0", "l/1")

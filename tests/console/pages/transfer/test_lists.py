@@ -1,4 +1,4 @@
-"""An import or copy never leaves a mixture of two lists."""
+"""An import, copy or restore never leaves a mixture of two lists."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.urls import reverse
 
+from console.cluster_api import OutcomeUnknown
 from console.models import Job
 from tests.console.support.previews import (
     apply,
@@ -48,7 +49,7 @@ def test_copy_replaces_a_list_as_a_whole(as_editor, put, prefix) -> None:
     put("c/routes/0/path c/routes/0/public c/routes/1/path c/a c/b src/a src/b")
     put("src/routes/0/path", b"/admin")
     before = values(prefix)
-    assert "replaced as a whole" in problem(copy(as_editor, prefix))
+    assert 'or use "Also delete"' in problem(copy(as_editor, prefix))
     page = copy(as_editor, prefix, deletes="on")
     refused = apply(as_editor, page, ticked=fields_of(page)["ticked"][1:])
     assert "mixture" in refused.text and values(prefix) == before
@@ -89,6 +90,33 @@ def test_long_list_is_resumed(as_editor, prefix, monkeypatch) -> None:
     apply_with(as_editor, page, monkeypatch, refuse)
     apply(as_editor, resumed(as_editor))
     assert len(values(prefix)) == 300
+
+
+def test_resumed_long_list_keeps_its_guard(as_editor, put, prefix, monkeypatch) -> None:
+    page = preview(as_editor, prefix, {"list": [{"path": "/admin"}] * 300})
+    apply_with(as_editor, page, monkeypatch, refuse)
+    put("list/299/public")
+    assert "has-conflicts" in apply(as_editor, resumed(as_editor)).text
+    assert values(prefix + b"list/299/") == {b"public": b"v"}
+
+
+def test_long_list_is_resumed_after_a_lost_response(as_editor, prefix, monkeypatch) -> None:
+    def lose_response(send):
+        send()
+        raise OutcomeUnknown("UNAVAILABLE", "gone", "http://h:1")
+
+    page = preview(as_editor, prefix, {"list": list(range(300))})
+    apply_with(as_editor, page, monkeypatch, lose_response)
+    apply(as_editor, resumed(as_editor))
+    assert len(values(prefix)) == 300
+
+
+def test_one_of_several_records_is_restored(as_editor, put, prefix) -> None:
+    revision = put("users/0/name users/1/name")
+    put("users/0/name users/1/name users/2/name", b"new")
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
+    apply(as_editor, page, ticked=fields_of(page)["ticked"][:1])
+    assert list(values(prefix).values()) == [b"v", b"new", b"new"]
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,7 @@ def test_list_can_be_excluded_only_as_a_whole(client, imported) -> None:
     client.put("/app/users/0", "secret")
     document = {"users": ["placeholder", "b"], "other": 1}
     refused = imported(document, "--exclude=/app/users/0")
-    assert refused.code == 3 and "Exclude the whole list, /app/users/" in refused.err
+    assert refused.code == 3 and "add --exclude /app/users/\n" in refused.err
     assert imported(document, "--exclude=/app/users").code == 0
     assert contents(client) == {"/app/users/0": "secret", "/app/other": "1"}
 

@@ -212,8 +212,8 @@ OLD_LIST = "/c/routes/0/path /c/routes/0/public /c/routes/1/path"
 @pytest.mark.parametrize(
     ("options", "refusal"),
     [
-        ("", "leave /c/routes/0/public, /c/routes/1/path behind"),
-        ("--prune=/c/ --exclude=/c/routes/0/public", "Exclude the whole list, /c/routes/"),
+        ("", "leave /c/routes/0/public behind"),
+        ("--prune=/c/ --exclude=/c/routes/0/public", "add --exclude /c/routes/0/\n"),
     ],
 )
 def test_export_does_not_mix_two_lists(client, done, imported, options, refusal) -> None:
@@ -224,27 +224,59 @@ def test_export_does_not_mix_two_lists(client, done, imported, options, refusal)
     assert refusal in refused.err and contents(client) == before
 
 
-def test_entries_with_padded_numbers_are_a_list(client, imported) -> None:
-    put(client, "/c/l/02")
-    entries = [{"key": f"l/0{number}", "value": 2} for number in range(2)]
-    assert "leave /c/l/02 behind" in imported(entries, "--prefix=/c/").err
+def test_item_with_another_number_of_digits_is_the_same_item(client, imported) -> None:
+    put(client, "/c/l/00 /c/l/01")
+    entries = [{"key": f"l/{number}", "value": 2} for number in range(2)]
+    assert "leave /c/l/00 behind" in imported(entries, "--prefix=/c/").err
 
 
 @pytest.mark.parametrize(
-    "names", ["routes/0/path", "routes/1/path", "routes/1 routes/2", "routes/0 routes/1 routes/x"]
+    "names", ["routes/1/url", "routes/1 routes/2", "routes/0/path routes/0/public", "10/0/0/7"]
 )
-def test_numbered_keys_that_are_not_a_whole_list_are_set(client, imported, names) -> None:
-    put(client, OLD_LIST)
+def test_numbered_keys_that_mix_no_item_are_set(client, imported, names) -> None:
+    put(client, f"{OLD_LIST} /c/10/0/0/5")
     entries = [{"key": name, "value": 2} for name in names.split()]
     assert imported(entries, "--prefix=/c/").code == 0
 
 
-def test_export_of_one_item_is_imported_if_equal_or_into_that_item(client, done, imported) -> None:
-    put(client, OLD_LIST)
-    data = done("export", "/c/routes/0/")
-    assert imported(data, "").code == 0
-    client.put("/c/routes/0/path", "new")
-    assert "1 key stored" in imported(data, "--prune=/c/routes/0/").out
+@pytest.mark.parametrize("exported", ["/users/", "/users/0/"])
+@pytest.mark.parametrize("options", ["", "--exclude=/users/2/"])
+def test_export_of_records_keeps_a_later_record(client, done, imported, exported, options) -> None:
+    put(client, "/users/0/name /users/0/mail /users/1/name")
+    data = done("export", exported)
+    put(client, "/users/2/name")
+    expected = contents(client)
+    client.put("/users/0/name", "wrong")
+    assert imported(data, options).code == 0 and contents(client) == expected
+
+
+def test_only_new_adds_a_key_to_an_item_only_if_the_rest_is_equal(client, imported) -> None:
+    put(client, "/c/l/0/path /c/l/1/path")
+    document = {"name": 1, "l": [{"path": 2, "public": 1}, {"path": 1}]}
+    options = "--prefix=/c/ --only-new"
+    assert "add --exclude /c/l/\n" in imported(document, options).err
+    assert "1 key stored" in imported(document, f"{options} --exclude=/c/l/").out
+    client.put("/c/l/0/path", "2")
+    assert "1 key stored" in imported(document, options).out
+
+
+def test_short_lists_do_not_divide_a_transaction(client, imported) -> None:
+    for value in (1, 2):
+        revision = client.revision()
+        assert imported({f"l{n}": [value] for n in range(128)}, "--prefix=/c/").code == 0
+        assert client.revision() == revision + 1
+
+
+def test_list_of_several_transactions_is_written(client, imported) -> None:
+    for value in (1, 2):
+        assert "300 keys stored" in imported({"l": [value] * 300}, "--prefix=/c/").out
+
+
+@pytest.mark.parametrize("stored", ["/app/flags", "/app/name /app/db/options"])
+def test_mapping_that_is_unlike_the_only_document_is_split(client, imported, stored) -> None:
+    put(client, stored)
+    client.put(stored.split()[-1], '{"beta": true}')
+    assert imported({"db": {"pool": {"size": 5}}}, "--prefix=/app/").code == 0
 
 
 def test_export_without_comments_does_not_repeat_its_folder(client, imported) -> None:
@@ -338,3 +370,24 @@ def test_locks_count_neither_as_settings_nor_as_documents(
 def test_mapping_is_split_next_to_a_folder_of_json_files(client, imported) -> None:
     put(client, "/config/prod/payments.json /config/prod/search.json", '{"host":"a"}')
     assert imported({"db": {"host": "b"}}, "--prefix=/config/staging/").code == 0
+
+
+def test_import_needs_permission_for_only_its_item_and_names_what_is_denied(
+    client, done, imported
+) -> None:
+    put(client, "/users/0/name /users/1/name")
+    for user in ("root", "zero"):
+        done("user", "add", f"{user}:password")
+    done("role", "add", "zero")
+    done("role", "grant-permission", "zero", "--prefix", "readwrite", "/users/0/")
+    done("user", "grant-role", "zero", "zero")
+    done("auth", "enable")
+    login = "--user=zero:password"
+    try:
+        assert "1 key stored" in imported({"/users/0/name": 2}, login).out
+        assert "leave /users/0/name behind" in imported({"/users/0/mail": 2}, login).err
+        denied = imported({"/users/0/name": 3, "/users/1/name": 3}, login)
+        assert "can't read /users/1/name: etcdserver: permission denied" in denied.err
+        assert "can't read /users/:" in imported({"/users/0/a": 3}, f"{login} --prune=/users/").err
+    finally:
+        done("auth", "disable", "--user=root:password")
