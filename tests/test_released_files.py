@@ -26,6 +26,7 @@ from kvserver.backup import (
     read_keys,
     verify,
 )
+from kvserver.backup.format import list_losses
 from kvserver.backup.target import Directory
 from kvserver.client.key_ranges import prefix_range
 from kvserver.machine.state import decrypt, parse_invitation, parse_state
@@ -53,7 +54,7 @@ def values_of(keys: list[str]) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in map(kv_pb2.KeyValue.FromString, map(bytes.fromhex, keys))}
 
 
-@pytest.mark.parametrize("kind", ["data", "forced", "restored", "refilled", "machine"])
+@pytest.mark.parametrize("kind", ["data", "forced", "restored", "refilled", "machine", "postgres"])
 def test_newest_released_version_has_a_fixture(kind: str) -> None:
     changelog = (REPOSITORY / "CHANGELOG.md").read_text()
     newest = re.findall(r"^## \[(.+)\] - \d{4}-\d\d-\d\d", changelog, re.MULTILINE)[0]
@@ -112,6 +113,9 @@ def test_continuous_backup_restores_its_revisions(release: str, tmp_path: Path) 
     target = open_target(str(directory))
     assert init_backup(target) == (release == "b4e59db1")
     assert_restorable(target, expected)
+    if "damaged_object" in expected:
+        [loss] = list_losses(open_target(str(tmp_path / "damaged-backup")))
+        assert loss.object_name == expected["damaged_object"] and loss.found_at
 
 
 def assert_restorable(target: Target, expected: dict[str, Any]) -> None:
@@ -160,6 +164,8 @@ def test_refilled_directory_has_its_generation_its_repair_and_its_keys(
     known = read_directories(RealFileSystem(), directory)
     assert len(known.ids) == 2 and known.digest == 0
     assert known.generation == known.generations[before["member_id"]] > 0
+    has_refills = release in releases_since("0.4.0", "refilled")
+    assert list(known.refills) == ([before["member_id"]] if has_refills else [])
     record = read_record(RealFileSystem(), directory)
     assert [repair.part for repair in record.repairs] == [WHOLE_DIRECTORY]
     assert kvutl(["check", str(tmp_path / "data/member")]) == 0

@@ -163,6 +163,8 @@ def test_console_shows_its_data_and_continues_its_jobs(
                 check_backup(console, client, expected["backup"])
             if "jobs" in expected:
                 check_jobs(console, admin, client, expected["jobs"])
+            if "import" in expected:
+                check_import(console, admin, client, expected["import"])
 
 
 def check_snapshot(console: ServeProcess, admin: Visitor, name: str) -> None:
@@ -184,6 +186,23 @@ def check_backup(console: ServeProcess, client: Client, backed_up: dict[str, Any
     verify(catalog.find())
     old = read_keys(catalog.find(revision=backed_up["revision"]), prefix_range(b""))
     assert serialized(old) == backed_up["keys"]
+
+
+def check_import(console: ServeProcess, admin: Visitor, client: Client, preview: str) -> None:
+    """Check that an import still waits for its deletions to be accepted, and that it writes nothing
+    after another client has added an item to its list."""
+    assert "until you accept them" in admin.open(preview)
+    client.put("/imported/list/2", "c")
+    [accept] = select(admin.page, "button[name=include]")
+    [form] = select(admin.page, ".differences")
+    admin.submit(str(form["action"]), include=str(accept["value"]))
+    admin.apply()
+    with console.database() as database:
+        finished = "SELECT steps FROM console_job WHERE kind = 'import' AND state = 'done'"
+        console.wait_until(lambda: bool(database.execute(finished).fetchall()))
+        [(steps,)] = database.execute(finished)
+    assert json.loads(steps)[0]["skipped"] == ["/imported/list/0", "/imported/list/1"]
+    assert len(list(client.iterate("/imported/"))) == 31
 
 
 def check_jobs(console: ServeProcess, admin: Visitor, client: Client, jobs: dict[str, Any]) -> None:

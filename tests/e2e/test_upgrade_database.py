@@ -7,13 +7,14 @@ import signal
 import sqlite3
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.console.support.postgres import running_postgres
+from tests.console.support.postgres import Postgres, running_postgres
 from tests.fixtures.releases import PASSWORD, releases, releases_since, unpack, unpack_data
 from tests.support.programs.etcd_binaries import REPOSITORY
 
@@ -36,6 +37,7 @@ from console.serving import early_databases
 convert = early_databases._convert
 early_databases._convert = lambda *arguments: (convert(*arguments), os.kill(os.getpid(), 9))
 """
+NEW_ACCOUNT = "from console.models import Account; print(Account.objects.create('new', None).pk)"
 SECRETS = f"{PASSWORD}, example key"
 
 Tables = dict[str, list[dict[str, Any]]]
@@ -116,18 +118,21 @@ def test_first_start_keeps_all_rows_and_secrets(
 
 
 @pytest.mark.parametrize("release", releases_since("0.3.0", "data"))
-def test_damaged_snapshots_leader_transfers_and_audit_ids_keep_their_meaning(
+def test_damaged_backups_leader_transfers_and_audit_ids_keep_their_meaning(
     release: str, tmp_path: Path
 ) -> None:
-    unpack_data(release, tmp_path)
+    damaged = unpack_data(release, tmp_path).get("damaged_object")
     script = """
+from console.backups.continuous_backup import met_losses
 from console.models import AuditRow, Snapshot
 admin = Account.objects.get(username="admin")
 print(other.snapshots.get(state=Snapshot.State.DAMAGED).file, other.leader_transfers.get().member)
 print(AuditRow.objects.get(account_uid=admin.uid, cluster_uid=other.uid).target)
+print([loss.object_name for loss in met_losses(other)])
 """
     printed = manage(tmp_path, "shell", "--command", START + script)
-    assert printed.splitlines()[1:] == ["other/damaged.db abc", "greeting"]
+    losses = [damaged] if damaged else []
+    assert printed.splitlines()[1:] == ["other/damaged.db abc", "greeting", str(losses)]
 
 
 def test_killed_conversion_changes_nothing_and_a_finished_one_is_not_repeated(
@@ -164,31 +169,78 @@ def test_values_in_the_audit_log_of_the_first_release_are_hidden(tmp_path: Path)
     assert command.format("... 7 bytes ...") in [row["command"] for row in rows]
 
 
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    with running_postgres() as server:
+        yield server
+
+
+def load_dump(postgres: Postgres, release: str, directory: Path) -> str:
+    """Create the release's data directory and its database, and return the database's URL."""
+    unpack_data(release, directory)
+    unpack("postgres", release, directory)
+    url = postgres.create_database()
+    psql = ["psql", "--quiet", "--set=ON_ERROR_STOP=1", f"--file={directory}/dump.sql"]
+    subprocess.run([*psql, url], check=True)
+    return url
+
+
+def postgres_tables(postgres: Postgres, url: str, prefix: str = "") -> Tables:
+    names = postgres.query("SELECT tablename FROM pg_tables WHERE schemaname = 'public'", url=url)
+    select = "SELECT to_jsonb(t) FROM {} t ORDER BY to_jsonb(t) -> 'id'"
+    return {
+        name.removeprefix(prefix): [row for (row,) in postgres.query(select.format(name), url=url)]
+        for (name,) in names
+        if name.startswith(f"{prefix}console_")
+    }
+
+
+def postgres_schema(postgres: Postgres, url: str) -> set[tuple[Any, ...]]:
+    """Return all columns, indexes and constraints."""
+    statements = (
+        """SELECT table_name, column_name, data_type, character_maximum_length, is_nullable
+        FROM information_schema.columns WHERE table_schema = 'public'""",
+        "SELECT indexdef FROM pg_indexes WHERE schemaname = 'public'",
+        "SELECT conrelid::regclass::text, pg_get_constraintdef(oid) FROM pg_constraint",
+    )
+    return {row for statement in statements for row in postgres.query(statement, url=url)}
+
+
+@pytest.fixture(scope="module")
+def current_postgres_schema(postgres: Postgres, tmp_path_factory) -> set[tuple[Any, ...]]:
+    url = postgres.create_database()
+    manage(tmp_path_factory.mktemp("new"), "migrate", KEYDECK_DATABASE_URL=url)
+    return postgres_schema(postgres, url)
+
+
+@pytest.mark.parametrize("release", releases_since("0.2.0", "postgres"))
+def test_first_start_on_postgresql_keeps_all_rows_and_secrets(
+    release: str, postgres: Postgres, current_postgres_schema: set[tuple[Any, ...]], tmp_path: Path
+) -> None:
+    url = load_dump(postgres, release, tmp_path)
+    before = postgres_tables(postgres, url)
+    assert len(before["console_account"]) == 2 and before["console_job"]
+    assert start(tmp_path, KEYDECK_DATABASE_URL=url) == SECRETS
+    assert_rows_are_kept(before, postgres_tables(postgres, url))
+    assert postgres_schema(postgres, url) == current_postgres_schema
+    assert manage(tmp_path, "shell", "--command", NEW_ACCOUNT, KEYDECK_DATABASE_URL=url) == "3"
+
+
 @pytest.mark.system("host")
-@pytest.mark.parametrize("release", releases("postgres"))
-def test_early_postgresql_database_is_converted(release: str, tmp_path: Path) -> None:
-    unpack_data(release, tmp_path)
-    unpack("postgres", release, tmp_path)
-    with running_postgres() as postgres:
-        psql = ["psql", "--quiet", "--set=ON_ERROR_STOP=1", f"--file={tmp_path}/dump.sql"]
-        subprocess.run([*psql, postgres.url], check=True)
+@pytest.mark.parametrize("release", sorted(EARLY_RELEASES & set(releases("postgres"))))
+def test_early_postgresql_database_is_converted(
+    release: str, postgres: Postgres, tmp_path: Path
+) -> None:
+    url = load_dump(postgres, release, tmp_path)
 
-        def tables(prefix: str = "") -> Tables:
-            names = postgres.query("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
-            select = "SELECT to_jsonb(t) FROM {} t ORDER BY to_jsonb(t) -> 'id'"
-            return {
-                name.removeprefix(prefix): [row for (row,) in postgres.query(select.format(name))]
-                for (name,) in names
-                if name.startswith(f"{prefix}console_")
-            }
+    def tables(prefix: str = "") -> Tables:
+        return postgres_tables(postgres, url, prefix)
 
-        before = tables()
-        url = {"KEYDECK_DATABASE_URL": postgres.url}
-        killed = KILL_BEFORE_COMMIT + START
-        manage(tmp_path, "shell", "--command", killed, code=-signal.SIGKILL, **url)
-        assert (tables(), tables("original_")) == (before, {})
-        assert start(tmp_path, **url) == SECRETS
-        assert_rows_are_kept(before, tables())
-        assert tables("original_") == before
-        new_account = START + "print(Account.objects.create('new', None).pk)"
-        assert manage(tmp_path, "shell", "--command", new_account, **url).endswith("\n3")
+    before = tables()
+    killed = KILL_BEFORE_COMMIT + START
+    manage(tmp_path, "shell", "--command", killed, code=-signal.SIGKILL, KEYDECK_DATABASE_URL=url)
+    assert (tables(), tables("original_")) == (before, {})
+    assert start(tmp_path, KEYDECK_DATABASE_URL=url) == SECRETS
+    assert_rows_are_kept(before, tables())
+    assert tables("original_") == before
+    assert manage(tmp_path, "shell", "--command", NEW_ACCOUNT, KEYDECK_DATABASE_URL=url) == "3"
