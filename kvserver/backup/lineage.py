@@ -84,9 +84,8 @@ class Place:
 
 def check_cluster_id(catalog: Catalog, cluster_id: int, advice: str = "use another URL") -> None:
     """Raise `ForeignBackup` if the target's newest backup has another cluster ID."""
-    if not catalog.periods:
-        return
-    other = catalog.newest().cluster_id
+    last = _last_series(catalog)
+    other = format.cluster_of(last.name) if last else cluster_id
     if other != cluster_id:
         raise ForeignBackup(
             f"{catalog.target.url} has backups of the cluster {other:x}, but this is the cluster "
@@ -100,12 +99,13 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
 
     Raises `ForeignBackup` if the target belongs to another cluster, and another `BackupError` or
     `CallFailed` if the backup or the cluster can't be read."""
-    last = _last_series(catalog, sample.cluster_id)
+    last = _last_series(catalog)
     if last is None:
         return Place(catalog.next_number)
-    if format.cluster_of(last.name) != sample.cluster_id:
-        if format.cluster_of(last.name) != restored_from:
-            advice = _advice_for_other_cluster(catalog, sample.cluster_id, restored_from)
+    owner = format.cluster_of(last.name)
+    if owner != sample.cluster_id:
+        if owner != restored_from:
+            advice = _advice_for_other_cluster(catalog, owner, sample.cluster_id, restored_from)
             check_cluster_id(catalog, sample.cluster_id, advice)
         _check_restored(catalog, sample)
         return Place(catalog.next_number, reason=RESTORED)
@@ -128,16 +128,17 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     return Place(timeline, last if last.origin else None)
 
 
-def _last_series(catalog: Catalog, cluster_id: int) -> Series | None:
-    """Return the end of the newest period, or a later series of this cluster that is cut off."""
+def _last_series(catalog: Catalog) -> Series | None:
+    """Return the end of the newest period, or a later series that can't be restored."""
     ends = [period.series[-1] for period in catalog.periods[-1:]]
-    ends += [one for one in catalog.cut_off[-1:] if format.cluster_of(one.name) == cluster_id]
-    return max(ends, key=lambda series: series.name, default=None)
+    return max([*ends, *catalog.cut_off], key=lambda series: series.name, default=None)
 
 
-def _advice_for_other_cluster(catalog: Catalog, cluster_id: int, restored_from: int) -> str:
+def _advice_for_other_cluster(
+    catalog: Catalog, owner: int, cluster_id: int, restored_from: int
+) -> str:
     stored_ids = {period.cluster_id for period in catalog.periods}
-    flag = f"--restored-from {catalog.newest().cluster_id:x}"
+    flag = f"--restored-from {owner:x}"
     if cluster_id in stored_ids:
         return "a restore has replaced this cluster; if you want to keep it, use another URL"
     if restored_from in stored_ids:

@@ -15,6 +15,7 @@ from kvserver.backup import (
     ChangeLog,
     Checker,
     Extent,
+    ForeignBackup,
     Retention,
     SeveralTimelines,
     TargetError,
@@ -27,6 +28,7 @@ from kvserver.backup import (
     read_keys,
 )
 from kvserver.backup.checks import DAY_SECONDS, RETRY_SECONDS_MAX, WEEK_SECONDS
+from kvserver.backup.lineage import find_place
 from kvserver.backup.series_writer import HEALINGS_MAX
 from kvserver.backup.threads import in_thread
 from tests.backup.fakes import Data, FakeClock, FakeTarget
@@ -296,6 +298,20 @@ def test_snapshot_that_is_missing_at_a_start_is_reported_at_once(world: World) -
     world.start()
     world.settle()
     assert "can't be restored" in coverage_of(world.catalog()).lost_text
+
+
+def test_backup_without_any_snapshot_still_refuses_another_cluster(world: World) -> None:
+    world.stop()
+    damage_last(world, "snapshots", "remove")
+    cluster = world.cluster
+    cluster.id = 2
+    with pytest.raises(ForeignBackup, match="--restored-from 1"):
+        find_place(cluster, world.catalog(), cluster.sample(), 0)
+    cluster.append_entries(-1 - cluster.sample().surplus_max)
+    world.policy = replace(POLICY, restored_from=1)
+    world.start()
+    world.settle()
+    assert world.catalog().find().period.cluster_id == 2
 
 
 def test_first_check_does_not_wait_for_the_interval(world: World) -> None:
