@@ -127,6 +127,21 @@ def test_restore_writes_only_what_the_revision_replaced(folder, store, prefix, a
     }
 
 
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_restore_is_refused_if_an_item_would_keep_a_newer_key(
+    folder, store, prefix, as_admin, is_mixed: bool
+) -> None:
+    paths = [prefix + b"l/0/path", prefix + b"l/1/path"]
+    public = prefix + b"l/1/public"
+    store.put_all(dict.fromkeys(paths if is_mixed else [*paths, public], b"old"))
+    with recorded(store, folder):
+        store.put_all(dict.fromkeys([*paths, public] if is_mixed else paths, b"new"))
+    page = as_admin.get(BACKUP, {"prefix": show(prefix)})
+    preview = as_admin.get(href(page, "a[aria-label^='Restore previous']"), follow=True)
+    assert ("l/1/public behind" in preview.text) == is_mixed
+    assert bool(select(preview, "#apply")) != is_mixed
+
+
 def test_link_and_pages_are_only_for_those_who_may_open_the_backup(
     folder, store, prefix, cluster, as_admin, as_editor
 ) -> None:
