@@ -20,11 +20,13 @@ SERIES = re.compile(rb"(.{3,}?)(?:[0-9]+|[a-d])")
 def _resembles(one: bytes, other: bytes) -> bool:
     """Whether one name may be a typo or an abbreviation of the other."""
     short, long = sorted((one[:64].lower(), other[:64].lower()), key=len)
-    series = [match[1] for name in (short, long) if (match := SERIES.fullmatch(name))]
-    if short != long and len(series) == 2 and series[0] == series[1]:
-        return False
     equal = sum(block.size for block in SequenceMatcher(None, short, long).get_matching_blocks())
     return len(long) - equal <= max(1, len(long) // 3) or (equal > 2 and long.startswith(short))
+
+
+def _is_series(one: bytes, other: bytes) -> bool:
+    stems = [match[1] for name in (one, other) if (match := SERIES.fullmatch(name))]
+    return one != other and len(stems) == 2 and stems[0] == stems[1]
 
 
 class UnmatchedExclusion:
@@ -69,8 +71,8 @@ class UnmatchedExclusion:
 
     def _neighbours(self, key: bytes) -> Iterator[tuple[bytes, bool]]:
         """Yield the key or its folders if they may have been meant, and whether that is likely.
-        `tcp/routers/` is unlikely to mean `http/routers/`, which therefore may change as long as
-        it keeps a key."""
+        `tcp/routers/` is unlikely to mean `http/routers/`, or `team2/` to mean `team1/`. Such a
+        folder may change as long as it keeps a key."""
         *parents, name = self._levels
         levels = self._separator.split(key, DEPTH_MAX)
         if self._may_mean_any_key or levels[:-1] == parents:
@@ -81,7 +83,8 @@ class UnmatchedExclusion:
                 neighbour = key[: sum(len(one) + 1 for one in levels[: depth + 1])]
                 above = iter(levels[:depth])
                 has_parents = all(any(_resembles(one, it) for it in above) for one in parents)
-                yield neighbour, has_parents or neighbour == key
+                is_likely = has_parents and not _is_series(name, level)
+                yield neighbour, is_likely or neighbour == key
 
 
 def accidental_match(entry: KeyFileEntry, scope: ImportScope) -> bytes:

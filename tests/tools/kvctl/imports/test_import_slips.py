@@ -80,6 +80,8 @@ FILE = {"http": {"routers": {name: {"rule": 1} for name in "abc"}}, "password": 
         ("t/http/routers/pay/rule", {}, "t/http/routers/payments", "t/http/routers/pay/"),
         ("t/db/password", {"db": {"password": 2}}, "t/bd/", "t/db/"),
         ("t/db/secret", {"db": {"secret": 2}}, "t/secret", "t/db/secret"),
+        ("t/team1/rule", {}, "t/team11/", "t/team1/"),
+        ("t/team1/rule", {}, "t/team2/", "t/team1/"),
         ("t/token", {}, "t/tokn", "t/token"),
         ("", {"password": "placeholder"}, "t/pasword", "t/password"),
     ],
@@ -105,12 +107,18 @@ def test_overwriting_next_to_an_unmatched_exclusion_is_confirmed_without_prune(c
 
 
 @pytest.mark.parametrize("theirs", ["t/tcp/", "t/tcp/routers/", "t/http/routers/teamb/"])
-@pytest.mark.parametrize("removed", ["shop", "teama"])
-def test_own_routes_change_while_the_excluded_team_has_no_keys(client, imported, theirs, removed):
-    put(client, ROUTES.replace("/c/", f"/{removed}/"))
+def test_own_routes_change_while_the_excluded_team_has_no_keys(client, imported, theirs):
+    put(client, ROUTES.replace("/c/", "/shop/"))
     document = {"http": {"routers": {"a": {"rule": 2}, "b": {"rule": 1}}}, "password": 1}
     result = imported(document, f"--prefix=t/ --prune=t/ --exclude={theirs}")
     assert f"! the exclusion {theirs} matches no key" in result.out
+    assert "1 key stored, 1 deleted" in result.out
+
+
+def test_team_changes_its_keys_while_the_next_of_a_series_has_none(client, imported) -> None:
+    put(client, "t/team1/a/rule t/team1/b/rule t/team1/c/rule")
+    document = {"team1": {"a": {"rule": 2}, "b": {"rule": 1}}}
+    result = imported(document, "--prefix=t/ --prune=t/ --exclude=t/team2/")
     assert "1 key stored, 1 deleted" in result.out
 
 
