@@ -182,10 +182,9 @@ class WatchHub:
     def has_work(self) -> bool:
         return bool(self._unsynced.ready or self._deletions.encoding or self._deletions.ready)
 
-    def has_read_from(self, revision: int) -> bool:
-        """Whether the watcher that has waited longest for past events is at `revision` or later."""
-        first = next(iter(self._unsynced.ready), None)
-        return first is not None and 0 < revision <= first.next_revision
+    def is_reading_from(self, revision: int) -> bool:
+        """Whether a new watcher from `revision` can share the current batch of past events."""
+        return self._unsynced.is_reading_from(revision)
 
     @property
     def deletion_count(self) -> int:
@@ -470,8 +469,7 @@ class WatchHub:
         return SEND_RESPONSE_MICROSECONDS + events
 
     def _read_history(self) -> int:
-        """Read past events for the unsynced watcher that has waited longest. Return the estimated
-        cost in microseconds."""
+        """Read past events for the unsynced watchers. Return the estimated cost in microseconds."""
         try:
             return self._unsynced.read(self.revision)
         except Exception as error:

@@ -1,13 +1,14 @@
 """Sends past events to unsynced watchers: those that start in the past or whose stream was full.
 
-Past events are read in batches. A batch serves all watchers whose next revision it contains. Three
+Past events are read in batches. A batch serves all watchers whose next revision it contains. Two
 kinds of batch take turns:
 
-- A batch for the watcher that has waited longest, so that no watcher starves.
 - The next batch of the *sweep*: one pass through the history, from the oldest needed revision to
-  the newest. Watchers join the sweep when it reaches their revision, and then share its reads.
-- A batch of recent revisions, so that watchers that are only slightly behind catch up quickly.
-  While there are such watchers, every second batch is of this kind.
+  the newest. Watchers join the sweep when it reaches their revision, and then share its reads. A
+  watcher that it has passed waits for the next sweep, so no watcher starves.
+- A batch for the watchers that are least behind, so that a short replay doesn't wait for long ones.
+  These are often the sweep's watchers, which then get all batches. So new watchers from the first
+  revision wait for at most one pass, instead of slowing each other.
 
 This package has no clock, so it limits work by its cost: an estimated time in microseconds."""
 
@@ -61,10 +62,10 @@ class UnsyncedWatchers:
         self._responses: dict[tuple[bytes, bytes, int, int, int], CachedResponse] = {}
         self._served_bytes = 0
         """An upper bound for the size of `_responses`."""
-        self._is_sweep_turn = True
+        self._is_sweep_turn = False
         self._is_recent_turn = False
-        """Whether the current batch is for watchers that are at most
-        `recent_revisions_max` revisions behind."""
+        """Whether the current batch is for watchers that are at most `recent_revisions_max`
+        revisions behind. Such watchers never wait for more than one other batch."""
         self._sweep_first = self._sweep_last = 0
         """The first and the last revision that the current sweep still has to read."""
         self._recent_cost = self._recent_events = 0
@@ -75,6 +76,10 @@ class UnsyncedWatchers:
     def microseconds_per_event(self) -> int:
         """The estimated microseconds for reading an event and sending it to all its watchers."""
         return READ_EVENT_MICROSECONDS + self._recent_cost // max(1, self._recent_events)
+
+    def is_reading_from(self, revision: int) -> bool:
+        """Whether the current batch begins at `revision`."""
+        return isinstance(self._batch, HistoryBatch) and self._batch.first == revision
 
     def drop_batch(self) -> None:
         """Drop the cached past events, because the store was replaced or no watcher needs them."""
@@ -110,8 +115,7 @@ class UnsyncedWatchers:
             failpoints.hit("beforeSyncWatchers")
             count = batch.read()
             self._recent_events += count
-            is_sweep = self._is_sweep_turn and not self._is_recent_turn
-            if is_sweep and isinstance(batch, HistoryBatch):
+            if self._is_sweep_turn and isinstance(batch, HistoryBatch):
                 self._sweep_first = batch.last + 1
         # An empty batch means that its first revision has too many events for one batch.
         if isinstance(batch, HistoryBatch) and batch.last < batch.first:
@@ -129,25 +133,21 @@ class UnsyncedWatchers:
     def _choose_next_batch(self, revision: int) -> Watcher:
         """Switch to the next kind of batch, and return the watcher that the batch is for. The batch
         begins at that watcher's next revision."""
-        first = max(revision - self._limits.recent_revisions_max, self._history.compact_revision)
-        recent = [watcher for watcher in self.ready if first <= watcher.next_revision <= revision]
-        self._is_recent_turn = bool(recent) and not self._is_recent_turn
-        if self._is_recent_turn:
-            return min(recent, key=lambda watcher: watcher.next_revision)
-        self._is_sweep_turn = not self._is_sweep_turn
-        return self._next_in_sweep(revision) if self._is_sweep_turn else next(iter(self.ready))
-
-    def _next_in_sweep(self, revision: int) -> Watcher:
-        """Return the watcher that the sweep reaches next. Start a new sweep if there is none."""
         oldest = self._history.compact_revision
-        first = max(self._sweep_first, oldest)
-        ahead = [
-            watcher for watcher in self.ready if first <= watcher.next_revision <= self._sweep_last
-        ]
-        if not ahead:
+        behind = [watcher for watcher in self.ready if oldest <= watcher.next_revision <= revision]
+        last = max([watcher.next_revision for watcher in behind])
+        recent = revision - self._limits.recent_revisions_max
+        first = min(last, recent)
+        self._is_recent_turn = last >= recent and not self._is_recent_turn
+        self._is_sweep_turn = not self._is_recent_turn and not self._is_sweep_turn
+        if self._is_sweep_turn:
+            first = self._sweep_first
+            last = self._sweep_last
+        chosen = [watcher for watcher in behind if first <= watcher.next_revision <= last]
+        if not chosen:  # the sweep has ended
             self._sweep_last = revision
-            ahead = [watcher for watcher in self.ready if oldest <= watcher.next_revision]
-        return min(ahead, key=lambda watcher: watcher.next_revision)
+            chosen = behind
+        return min(chosen, key=lambda watcher: watcher.next_revision)
 
     def pop_servable_watcher(self) -> Watcher | None:
         """Remove and return the next candidate whose events are in the current batch. If no

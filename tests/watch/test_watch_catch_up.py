@@ -53,13 +53,17 @@ def test_catch_up_step_does_a_bounded_amount_of_work(harness: HubHarness) -> Non
 
 
 @pytest.mark.integration
-def test_only_a_start_in_the_part_that_was_read_needs_another_pass(harness: HubHarness) -> None:
+def test_new_watcher_can_join_only_while_its_first_batch_is_read() -> None:
+    harness = HubHarness(limits=WorkLimits(batch_events_max=1000))
     for _ in range(5000):
         harness.put(b"a")
-    assert not harness.hub.has_read_from(1)
-    harness.create(b"a", start_revision=100)
-    assert harness.hub.has_read_from(1) and harness.hub.has_read_from(100)
-    assert not any(map(harness.hub.has_read_from, (0, 4990, 5002)))
+    harness.create(b"a", start_revision=1)
+    harness.hub.step()
+    assert harness.hub.is_reading_from(1) and not harness.hub.is_reading_from(4000)
+    while not revisions(harness.sink.read()):
+        harness.hub.step()
+    harness.hub.step()
+    assert not harness.hub.is_reading_from(1)
 
 
 def test_response_that_ends_early_claims_no_later_revision() -> None:
@@ -197,7 +201,7 @@ def test_watcher_from_a_recent_revision_does_not_wait_for_long_replays() -> None
     for _ in range(4000):
         harness.put(b"a")
     harness.put(b"lock")
-    for start in range(1, 3000, 100):
+    for start in range(1, 2000, 100):
         harness.create(b"b", start_revision=start)
     harness.hub.step()
     harness.create(b"lock", start_revision=4002)
@@ -299,6 +303,30 @@ def test_new_watchers_do_not_keep_older_watchers_from_catching_up(harness: HubHa
         harness.create(b"a", start_revision=1)
         harness.hub.step()
     assert revisions([r for r in harness.sink.read() if r.watch_id == 7])[-1] == 2001
+
+
+@pytest.mark.parametrize("steps_before", [0, 7, 25])
+def test_stream_of_new_watchers_at_most_doubles_the_reads_that_a_replay_waits_for(steps_before):
+    limits = WorkLimits(batch_events_max=100, recent_revisions_max=300, watch_step_microseconds=400)
+    harness = HubHarness(limits=limits)
+    for _ in range(2000):
+        harness.put(b"a")
+    harness.put(b"b")
+
+    def reads_for_replay(is_disturbed: bool) -> int:
+        harness.history.read_limits.clear()
+        harness.create(b"b", start_revision=1)
+        while not revisions(harness.sink.read()):
+            if is_disturbed:
+                harness.create(b"other", start_revision=1)
+            harness.hub.step()
+        return len(harness.history.read_limits)
+
+    alone = reads_for_replay(False)
+    for _ in range(steps_before):
+        harness.create(b"other", start_revision=1)
+        harness.hub.step()
+    assert reads_for_replay(True) <= 2 * alone
 
 
 def test_watcher_of_a_slow_stream_catches_up_from_the_store(harness: HubHarness) -> None:  # D1

@@ -43,7 +43,7 @@ OnCreate = Callable[[AnyStream, rpc_pb2.WatchCreateRequest], None]
 """A callback for every request to create a watch, whether or not the request succeeds."""
 
 JOIN_SECONDS: Final = 0.003
-"""The pause between two steps of reading the history, after a new watcher needs it read again.
+"""The pause between two steps of reading the history, after a new watcher has joined a batch.
 Clients create watchers one after another, so the next ones then arrive in time to share reads."""
 _CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
 """Names of gRPC status codes, as they appear in the `cancel_reason` of a rejected watch."""
@@ -131,7 +131,7 @@ class WatchService:
         if self._on_create is not None and request.HasField("create_request"):
             self._on_create(stream, request.create_request)
         if self._hub.has_work:
-            if self._hub.has_read_from(request.create_request.start_revision):
+            if self._hub.is_reading_from(request.create_request.start_revision):
                 self._watch_catch_up.pause_seconds = JOIN_SECONDS
             self._watch_catch_up.wake()
 
