@@ -69,8 +69,8 @@ MODULES = {
     "storage/backend": "checksums flush lmdb pages write_buffer",
     "storage/bbolt": "importer reader writer",
     "storage/mvcc": """
-        compaction compare deletion_history event index index_builder key_history key_tree
-        long_delete range_cursor range_query range_slices range_stream revision store txn
+        compaction compare deletion_history event hash_scan index index_builder key_history
+        key_tree long_delete range_cursor range_query range_slices range_stream revision store txn
         txn_cost txn_repeats txn_response validation
     """,
     "storage/wal": "encoder payload wal writer",

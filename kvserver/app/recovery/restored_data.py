@@ -16,6 +16,7 @@ from kvserver.storage.backend.tables import (
 )
 from kvserver.storage.bbolt.importer import COPIED_TABLES
 from kvserver.storage.bbolt.restore import FIRST_TERM
+from kvserver.storage.mvcc.hash_scan import joined
 from kvserver.storage.snap.starting_point import StoredLog
 
 _AFTER_ALL_REVISIONS = b"\xff"
@@ -52,5 +53,5 @@ def restored_digest(log: MemoryStorage, backend: FileBackend) -> int:
         return 0
     digest = hashlib.sha256(backend.get_from(META, SCHEDULED_COMPACT_REVISION) or b"")
     for rows in chain(backend.scan_all(), map(backend.items, COPIED_TABLES)):
-        digest.update(b"".join(chain.from_iterable(rows)))
+        digest.update(joined(rows))
     return int.from_bytes(digest.digest()[:8]) or 1

@@ -23,7 +23,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from operator import itemgetter, lt
+from operator import itemgetter
 from typing import Final
 
 from google_crc32c import extend as extend_crc
@@ -88,11 +88,24 @@ class Checksum:
     def pairs(self, stored: list[Pair], after: bytes) -> list[Pair]:
         """Return stored rows without their trailers. Raises `DamagedDatabase` if a checksum is
         wrong, or if the keys aren't ascending and above the key `after`."""
-        keys = [key for key, _ in stored]
-        values = self.values(keys, [value for _, value in stored])
-        if not all(map(lt, [after, *keys], keys)):
+        # Hot path: every scan and hash. The rows are verified as one flat list.
+        parts: list[bytes] = []
+        pairs: list[Pair] = []
+        is_ordered = True
+        for key, row in stored:
+            is_ordered = is_ordered and key > after
+            after = key
+            parts.append(key)
+            parts.append(row)
+            pairs.append((key, row[:-TRAILER_BYTES]))
+        is_small = bool(stored) and len(parts[1]) <= JOINED_BYTES_MAX
+        if not is_small or extend_crc(self._seed, b"".join(parts)) != self._seed:
+            for key, row in stored:
+                if not self.is_intact(key, row):
+                    self.value(key, row)  # raises the error
+        if not is_ordered:
             raise damaged(f"the rows of table {self._table} are out of order")
-        return list(zip(keys, values, strict=True))
+        return pairs
 
 
 CHECKSUMS: Final = {table: Checksum(table) for table in TABLES}
@@ -121,7 +134,10 @@ class Tally:
         self.digest += digest
 
     def add_rows(self, stored: list[Pair]) -> None:
-        self.add(len(stored), sum([crc_of(value) for _, value in stored]))
+        digest = 0
+        for _, row in stored:
+            digest += crc_of(row)
+        self.add(len(stored), digest)
 
     def expect(self, written: Tally, table: str) -> None:
         """Raise `DamagedDatabase` if this tally differs from the tally of the `written` rows."""

@@ -15,12 +15,14 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, SMALL_TABLES, TERM
 
 T = TypeVar("T")
+AnyPair = tuple[bytes, ...]
+"""A `Pair` that compiled code passes on as it is. It would build each `Pair` again."""
 _POSITION_KEYS: Final[tuple[bytes, ...]] = (CONSISTENT_INDEX, TERM, CONF_STATE)
 
 
@@ -158,14 +160,13 @@ def slices(items: Iterable[T], size: int) -> Iterator[list[T]]:
         yield piece
 
 
-def bounded_slices(source: Iterator[Pair], size: int, bytes_max: int) -> Iterator[list[Pair]]:
+def bounded_slices(source: Iterator[AnyPair], size: int, bytes_max: int) -> Iterator[list[Pair]]:
     """Split `source` into lists that end at `size` records or once they reach `bytes_max`."""
-    piece: list[Pair] = []
+    piece: list[Any] = []
     piece_bytes = 0
     for pair in source:
         piece.append(pair)
-        _, value = pair
-        piece_bytes += len(value)
+        piece_bytes += len(pair[1])
         if len(piece) >= size or piece_bytes >= bytes_max:
             yield piece
             piece = []

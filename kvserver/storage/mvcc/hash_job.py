@@ -6,7 +6,6 @@ records, so they run in short steps that don't block the event loop."""
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 
 from google_crc32c import extend as extend_crc
 
@@ -15,7 +14,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend, Pair, RecordRange
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TABLES, TERM
 from kvserver.storage.mvcc.compaction import NEVER_COMPACTED
-from kvserver.storage.mvcc.hash_scan import SEED, HashScan, KVHash, RecordFilter
+from kvserver.storage.mvcc.hash_scan import SEED, HashScan, KVHash, RecordFilter, joined
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import bound_after
 from kvserver.storage.mvcc.store import Result, Store
@@ -126,7 +125,7 @@ class BackendHash:
         table, pairs = next_batch
         if table == META:
             pairs = [(key, value) for key, value in pairs if key not in _RAFT_POSITION_KEYS]
-        self._hash = extend_crc(self._hash, b"".join(chain.from_iterable(pairs)))
+        self._hash = extend_crc(self._hash, joined(pairs))
         return False
 
     def upcoming(self) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable
-from itertools import chain
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -151,5 +150,14 @@ class HashScan:
 
 
 def _crc(pairs: list[Pair], value: int) -> int:
-    crc: int = extend_crc(value, b"".join(chain.from_iterable(pairs)))
+    crc: int = extend_crc(value, joined(pairs))
     return crc
+
+
+def joined(pairs: list[Pair]) -> bytes:
+    """Return all keys and values as one string of bytes, to be hashed."""
+    parts: list[bytes] = []
+    for key, value in pairs:  # when compiled, this is faster than `chain`
+        parts.append(key)
+        parts.append(value)
+    return b"".join(parts)
