@@ -16,8 +16,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import reduce
 from heapq import heappop, heappush
-from itertools import chain
-from operator import or_
+from itertools import chain, groupby
+from operator import attrgetter, or_
 
 from kvserver.admin.access.deleted_users import mark_of
 from kvserver.admin.access.model import ROOT, Action, Directory, Permission, Refused, Step
@@ -25,6 +25,7 @@ from kvserver.client.key_ranges import KeyRange
 
 EVERYTHING = -1
 """The access of the role root: all bits are set."""
+_KEY = attrgetter("key")
 
 
 def plan(current: Directory, target: Directory) -> list[Step]:
@@ -151,7 +152,13 @@ class _Simulation:
 
     def __init__(self, current: Directory, target: Directory) -> None:
         self._bits = _AccessBits(chain(*current.roles.values(), *target.roles.values()))
-        self._permissions = defaultdict(tuple, current.roles)
+        self._permissions = defaultdict[str, dict[bytes, list[Permission]]](dict)
+        """Each role's permissions, by their first key."""
+        self._key_access = defaultdict[str, dict[bytes, int]](dict)
+        """The access that each list in `_permissions` gives."""
+        for role, permissions in current.roles.items():
+            for key, same_key in groupby(sorted(permissions, key=_KEY), _KEY):
+                self._set_permissions(role, key, list(same_key))
         self._roles_of = defaultdict(frozenset, current.users)
         self._holders = defaultdict[str, set[str]](set)
         for user, roles in current.users.items():
@@ -200,7 +207,7 @@ class _Simulation:
         """Return a user for whom the step isn't safe, or "". Of several users, it is the one whose
         own steps come last, so that the step isn't tried again after each of the others."""
         if step.permission:
-            changed = {step.role: self._bits.of(self._permissions_after(step))}
+            changed = {step.role: self._role_access_after(step)}
         else:
             changed = {}
         for user in sorted(self.affected_users(step), reverse=True):
@@ -214,8 +221,8 @@ class _Simulation:
         """Carry out the step. Return it, as a grant if the permission to change was revoked."""
         if step.permission:
             is_new = all(one.bounds != step.permission.bounds for one in self._with_same_key(step))
-            self._permissions[step.role] = self._permissions_after(step)
-            self._role_access[step.role] = self._bits.of(self._permissions[step.role])
+            self._role_access[step.role] = self._role_access_after(step)
+            self._set_permissions(step.role, step.permission.key, self._with_same_key_after(step))
             return replace(step, action=Action.GRANT_PERMISSION) if is_new else step
         if step.user:
             roles = self._roles_after(step.user, step)
@@ -229,13 +236,24 @@ class _Simulation:
 
     def _with_same_key(self, step: Step) -> list[Permission]:
         assert step.permission
-        return [one for one in self._permissions[step.role] if one.key == step.permission.key]
+        return self._permissions[step.role].get(step.permission.key, [])
 
-    def _permissions_after(self, step: Step) -> tuple[Permission, ...]:
+    def _with_same_key_after(self, step: Step) -> list[Permission]:
         assert step.permission
-        bounds = step.permission.bounds
-        others = tuple(one for one in self._permissions[step.role] if one.bounds != bounds)
-        return others if step.action is Action.REVOKE_PERMISSION else (*others, step.permission)
+        others = [one for one in self._with_same_key(step) if one.bounds != step.permission.bounds]
+        return others if step.action is Action.REVOKE_PERMISSION else [*others, step.permission]
+
+    def _set_permissions(self, role: str, key: bytes, permissions: list[Permission]) -> None:
+        self._permissions[role][key] = permissions
+        self._key_access[role][key] = self._bits.of(permissions)
+
+    def _role_access_after(self, step: Step) -> int:
+        assert step.permission
+        access = self._bits.of(self._with_same_key_after(step))
+        by_key = self._key_access[step.role]
+        if step.permission.key not in by_key:  # usual, and quick even in a large role
+            return self._role_access[step.role] | access
+        return reduce(or_, (by_key | {step.permission.key: access}).values())
 
     def _roles_after(self, user: str, step: Step) -> frozenset[str]:
         match step.action:
