@@ -38,7 +38,7 @@ TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
     "unequal": ("Three members, of which one has a slower disk", unequal_disks.compare),
     "bystander": ("Ten repeating lists of 5 MB on the same TLS connection", bystander.compare),
     "operations": ("Restore, save, restart and join", operations.compare),
-    "sizing": ("Processor time of the busiest member for each call", sizing.compare),
+    "sizing": ("The leader's CPU time for each call", sizing.compare),
     "small": ("Millions of small values", partial(size.compare, data=size.SMALL_VALUES)),
     "large": ("Gigabytes of large values", partial(size.compare, data=size.LARGE_VALUES)),
     "cold": (

@@ -6,14 +6,15 @@ import re
 import resource
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import sub
 from pathlib import Path
 
-from kvserver.client import CallFailed, Client, ClientError
+from kvserver.client import Client
 from kvserver.testing.process import form_cluster, start_together
 from tests.support.access.certificates import Authority
-from tests.support.members.servers import ServerProcess, program, wait_until
+from tests.support.members.servers import ServerProcess, cpu_seconds, program
 from tests.support.programs.etcd_binaries import source_tool
 
 SETTINGS = (
@@ -42,6 +43,8 @@ class Report:
     """The processor time of the whole run, including connecting."""
     member_cpu_seconds: list[float]
     """The same for each member."""
+    main_thread_cpu_seconds: list[float]
+    """The same for each member's main thread."""
 
 
 @dataclass
@@ -110,25 +113,6 @@ class Cluster:
             client.grant_permission(USER, "readwrite", b"\0", b"\0")
             client.enable_auth()
 
-    def add_learner(self) -> None:
-        """Add a learner, and wait until it is ready."""
-        learner = self.new_member("--initial-cluster-state=existing")
-        form_cluster(self.members)
-
-        def is_added() -> bool:  # rejected until all members have been connected for 5 s
-            with self.client() as client, suppress(CallFailed):
-                return bool(client.add_member([learner.peer_url], is_learner=True))
-            return False
-
-        def is_serving() -> bool:
-            with learner.client() as client, suppress(ClientError):
-                return bool(client.range(b"any", serializable=True))
-            return False
-
-        wait_until(is_added, START_SECONDS_MAX, "the learner is added", 0.5)
-        learner.spawn()
-        wait_until(is_serving, START_SECONDS_MAX, "the learner serves reads", 0.1)
-
     def benchmark(self, *arguments: str, members: Sequence[ServerProcess] = ()) -> Report:
         """Run etcd's `benchmark`, whose calls go to `members` (by default, all) in turn. Raises
         WrongResult if a call fails."""
@@ -137,6 +121,7 @@ class Cluster:
         flags = [*self.client_flags(members), f"--user={USER}:{PASSWORD}", "--precise"]
         client_before = _children_cpu_seconds()
         members_before = {member.name: member.cpu_seconds() for member in self.members}
+        threads_before = list(map(_main_thread_cpu_seconds, self.members))
         result = subprocess.run(
             [source_tool("benchmark"), *flags, *arguments],
             capture_output=True,
@@ -150,7 +135,13 @@ class Cluster:
             output = result.stdout[-1000:] or result.stderr[-1000:]
             raise WrongResult(f"benchmark {' '.join(arguments)} failed with {self.kind}:\n{output}")
         used = [member.cpu_seconds() - members_before[member.name] for member in self.members]
-        return Report(float(rate[1]), float(p99[1]), _children_cpu_seconds() - client_before, used)
+        threads = list(map(sub, map(_main_thread_cpu_seconds, self.members), threads_before))
+        client = _children_cpu_seconds() - client_before
+        return Report(float(rate[1]), float(p99[1]), client, used, threads)
+
+
+def _main_thread_cpu_seconds(member: ServerProcess) -> float:
+    return cpu_seconds(Path(f"/proc/{member.pid}/task/{member.pid}/stat"))
 
 
 def _children_cpu_seconds() -> float:

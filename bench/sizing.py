@@ -1,44 +1,28 @@
-"""The table of the sizing guide: how much processor time the busiest member needs for each call.
+"""Estimates on how many cores etcd would serve as many requests as Keydeck.
 
-A small machine can't give each member a core. But Keydeck serves requests on one core, so this time
-limits the cluster on any machine.
+Keydeck serves requests on one thread, the event loop. So on a large machine, the CPU time of the
+leader's loop limits the cluster. The estimate assumes that etcd's leader can use all cores equally.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from bench.ratios import table
-from bench.throughput import LOADS, READ_KEY, Row, Setup, measure_rounds
+from bench.throughput import LOADS, Row, Setup, measure_rounds
 from tests.support.members.servers import ETCD, KEYDECK
 
-_, _, PUT, GET, TXN, PUT_8_KB, _ = LOADS
-SERIALIZABLE = replace(
-    GET, name="serializable get, 1000 clients", command=f"range {READ_KEY} --consistency=s"
-)
-SETUPS = {
-    "1 member": (Setup(1), (PUT, TXN, PUT_8_KB, GET, SERIALIZABLE)),
-    "3 members": (Setup(3), (PUT, PUT_8_KB, GET, SERIALIZABLE)),
-    "5 members": (Setup(5), (PUT, GET)),
-    "3 members and a learner": (Setup(3, learners=1), (SERIALIZABLE,)),
-}
+_, _, PUT, GET, *_ = LOADS
 
 
 def compare(rounds: int, scale: float) -> str:
-    """Measure all `SETUPS` with `scale` times their number of calls, and return the table."""
-    rows = [
-        [f"{cluster}: {load}", *cells(row)]
-        for cluster, (setup, loads) in SETUPS.items()
-        for load, row in measure_rounds(rounds, scale, setup, loads).items()
-    ]
-    headings = ["cluster and load", "Keydeck, calls/s here", "Keydeck, µs", "etcd, µs"]
-    return table([*headings, "Keydeck's limit, calls/s", "cores for etcd to match it"], rows)
+    """Measure puts and gets with `scale` times their number of calls, and return the table."""
+    rows = measure_rounds(rounds, scale, Setup(), (PUT, GET))
+    headings = ["load", "Keydeck's event loop", "etcd's process", "cores for etcd to draw level"]
+    return table(headings, ([name, *cells(row)] for name, row in rows.items()))
 
 
 def cells(row: Row) -> list[str]:
-    etcd, keydeck = map(row.busiest_cpu_seconds.median, (ETCD, KEYDECK))
-    measured = f"{row.per_second.median(KEYDECK):,.0f}"
+    keydeck = row.leader_loop_cpu_seconds.median(KEYDECK)
+    etcd = row.leader_cpu_seconds.median(ETCD)
     if min(etcd, keydeck) <= 0:
-        return [measured, *["too few calls"] * 4]
-    times = (f"{seconds * 1e6:.0f}" for seconds in (keydeck, etcd))
-    return [measured, *times, f"{round(1 / keydeck, -2):,.0f}", f"{etcd / keydeck:.1f}"]
+        return ["too few calls"] * 3
+    return [f"{keydeck * 1e6:.0f} µs", f"{etcd * 1e6:.0f} µs", f"{etcd / keydeck:.1f}"]

@@ -33,7 +33,6 @@ class Setup:
     """The members of a cluster, and whether authentication is enabled."""
 
     voters: int = 3
-    learners: int = 0
     has_user: bool = False
 
 
@@ -76,8 +75,9 @@ class Row:
     p99_seconds: Rounds = field(default_factory=Rounds)
     member_cpu_seconds: Rounds = field(default_factory=Rounds)
     """For each call, of all members together."""
-    busiest_cpu_seconds: Rounds = field(default_factory=Rounds)
-    """For each call, of the member that needs the most."""
+    leader_cpu_seconds: Rounds = field(default_factory=Rounds)
+    leader_loop_cpu_seconds: Rounds = field(default_factory=Rounds)
+    """For each call, of the leader's main thread, which runs Keydeck's event loop."""
     client_cpu_seconds: Rounds = field(default_factory=Rounds)
 
 
@@ -126,7 +126,10 @@ def measure(watch: Watch, load: Load, calls: int, row: Row) -> None:
     members = list(map(operator.sub, report.member_cpu_seconds, connecting.member_cpu_seconds))
     client = report.client_cpu_seconds - connecting.client_cpu_seconds
     row.member_cpu_seconds.add(kind, sum(members) / calls)
-    row.busiest_cpu_seconds.add(kind, max(members) / calls)
+    leader = watch.cluster.members.index(watch.cluster.leader())
+    loop = report.main_thread_cpu_seconds[leader] - connecting.main_thread_cpu_seconds[leader]
+    row.leader_cpu_seconds.add(kind, members[leader] / calls)
+    row.leader_loop_cpu_seconds.add(kind, loop / calls)
     row.client_cpu_seconds.add(kind, client / calls)
 
 
@@ -169,8 +172,6 @@ def watched_cluster(kind: str, setup: Setup) -> Iterator[Watch]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cluster = stack.enter_context(running_cluster(kind, directory / kind, setup.voters))
-        for _ in range(setup.learners):
-            cluster.add_learner()
         with cluster.client() as client:
             client.put(READ_KEY, bytes(VALUE_BYTES))
         if setup.has_user:
