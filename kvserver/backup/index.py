@@ -212,19 +212,23 @@ def read(target: Target, file: IndexFile) -> Index:
 
 def unpack(compressed: bytes, text: bytes = b"") -> Index | None:
     """Unpack a downloaded object. Return None if its keys lack `text`, a `search_text`."""
-    unpacker = zlib.decompressobj()
-    pieces = []
-    position = 0
-    while position < len(compressed):
-        pieces.append(unpacker.decompress(compressed[position : position + UNPACK_BYTES]))
-        position += UNPACK_BYTES
-        if b"\n" in pieces[-1]:
-            break
-    header, _, body = b"".join(pieces).partition(b"\n")
-    if text not in header:
+    if not _header_contains(compressed, text):
         return None
-    body += unpacker.decompress(compressed[position:])
+    header, _, body = zlib.decompressobj().decompress(compressed).partition(b"\n")
     return Index(**json.loads(header), **json.loads(body))
+
+
+def _header_contains(compressed: bytes, text: bytes) -> bool:
+    """Search piece by piece, because an object with very long keys can have hundreds of MB."""
+    unpacker = zlib.decompressobj()
+    step = max(UNPACK_BYTES, len(text))
+    piece = b""
+    for position in range(0, len(compressed), step):
+        unpacked = unpacker.decompress(compressed[position : position + step])
+        piece, newline, _ = (piece[-len(text) :] + unpacked).partition(b"\n")
+        if text in piece or newline:
+            break
+    return text in piece
 
 
 def search_text(keys: KeyRange) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import random
+import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -189,3 +190,19 @@ def test_object_is_skipped_only_if_it_has_no_key_of_the_range(
         ):
             found = index.unpack(format.download_index(target, file), index.search_text(keys))
             assert bool(found and found.entries(keys)) == (key in keys), (key, keys)
+
+
+def test_search_skips_an_object_of_long_keys_without_holding_them(target: FakeTarget) -> None:
+    file = next(format.list_index(target, next(iter(read_catalog(target).series))))
+    keys = sorted(random.Random(number).randbytes(100_000) for number in range(20))
+    index.write(
+        target, file, replace(index.read(target, file), keys=[k.decode("latin-1") for k in keys])
+    )
+    compressed = format.download_index(target, file)
+    tracemalloc.start()
+    try:
+        assert index.unpack(compressed, index.search_text(one_key(b"/other/key"))) is None
+        assert tracemalloc.get_traced_memory()[1] < 200_000
+    finally:
+        tracemalloc.stop()
+    assert index.unpack(compressed, index.search_text(one_key(keys[-1])))
