@@ -19,6 +19,7 @@ class Attempt:
     stripped: str = ""
     deletes: bool = False
     deleted_first: str = ""
+    confirms: bool = False
     encoding: str = "utf-8"
 
     def data(self, folder: str) -> bytes:
@@ -146,17 +147,10 @@ REMEDIES = {
         {"l/0/a": "1"},
         ITEM,
     ),
-    "exported item, as a record": Remedy(
-        "that record alone",
+    "exported record, confirmed": Remedy(
+        "only if these are independent records",
         Attempt(line("@/l/0/a"), JSON),
-        {"prefix": "@/l/0/"},
-        ITEM | {"l/0/a": "1"},
-        ITEM,
-    ),
-    "item with a relative name, as a record": Remedy(
-        "if the file has another name for it",
-        Attempt("l/0/a: 1"),
-        {"prefix": "@/l/0/", "stripped": "l/0/"},
+        {"confirms": True},
         ITEM | {"l/0/a": "1"},
         ITEM,
     ),

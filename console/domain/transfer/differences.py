@@ -35,7 +35,7 @@ class Caution(IntFlag):
     """The value is too large for a cluster with the default --max-request-bytes. The console can't
     read a cluster's actual limit."""
     UNUSUAL = 64
-    """The deletions of an import or copy suggest a wrong file or folder. All of its rows have this
+    """The plan has an objection, for example to unusual deletions. All of its rows have this
     caution, and none is written until the user accepts it."""
 
 

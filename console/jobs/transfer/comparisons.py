@@ -58,10 +58,10 @@ IMPORTING = Wording(
     "import",
     '"Prefix in the file"',
     '"Also delete"',
-    '{} in "Import to" (and "Prefix in the file", if the file has another name for it)',
+    "Keys with a lease are written only if you select them",
 )
-COPYING = replace(IMPORTING, action="copy", prefix='its source in "Keys under" and {} in "Copy to"')
-RESTORING = replace(IMPORTING, action="restore", prefix='{} in "Keys under"')
+COPYING = replace(IMPORTING, action="copy")
+RESTORING = replace(IMPORTING, action="restore")
 
 T = TypeVar("T")
 Differences = Iterator[Difference | None]
@@ -300,13 +300,15 @@ def _revision_rows(
 def _restored(
     reader: Reader, plan: Plan, prefix: bytes, compared_at: int, rows: RestoredKeys, since: int = 0
 ) -> Differences:
-    """Yield the differences of a restore. Raises `BadPlan` if it would mix the items of a list."""
+    """Yield the differences of a restore, and record whether it would mix the items of a list."""
     lists = Lists(prefix, RESTORING)
     for key, found in rows:
         lists.add(key, is_changed=found is not None and not found.cautions & WITH_LEASE)
+        if found and found.cautions & WITH_LEASE:
+            lists.withheld.add(key)
         yield found.under(prefix) if found else None
-    refusals = lists.refusals(_cluster_keys(reader), since=since)
-    plan.record_verdict(Verdict(refusals, [], [], lists.units()), compared_at)
+    refusals, objections, units = lists.judge(_cluster_keys(reader), since=since)
+    plan.record_verdict(Verdict(refusals, objections, [], units), compared_at)
 
 
 def _is_as_written(write: Change, old: Key | None, now: Key | None) -> bool:
@@ -439,7 +441,7 @@ def before_revision(
     lists = Lists(parse(plan.facts.folder), RESTORING)
     for event in events:
         lists.add(event.key, is_changed=event.key in undone)
-    units = dict.fromkeys(lists.units(), revision - 1)
+    units = dict.fromkeys(lists.items(), revision - 1)
     _guard_units(reader, plan, units)
     yield from _undo_differences(
         reader, inside, revision - 1, _lease_checker(reader), moves_edits=False

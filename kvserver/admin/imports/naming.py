@@ -26,8 +26,8 @@ class Wording:
     action: str = "import"
     stripped: str = "--strip-prefix"
     prune: str = "--prune"
-    prefix: str = "--prefix {} (and --strip-prefix, if the file has another name for it)"
-    """How to choose one folder as the target."""
+    exclude: str = "To leave all of it unchanged, add --exclude {}"
+    """The advice for a list of which an option or a lease withholds a part."""
 
 
 def key_text(key: bytes) -> str:

@@ -76,9 +76,9 @@ def plan_import(
         differs = current is None or current.value != entry.value
         is_skipped = current is not None and scope.only_new
         lists.add(entry.key, is_changed=differs and not entry.lease and not is_skipped)
+        if differs and (is_skipped or entry.lease):
+            lists.withheld.add(entry.key)
         if is_skipped:
-            if differs and not entry.lease:
-                lists.withheld.add(entry.key)
             continue
         for folder in folders:
             if entry.key.startswith(folder.prefix):
@@ -105,17 +105,17 @@ def plan_import(
     for name in scope.excluded:
         lists.add(name[:-1], is_changed=False)
         lists.withheld.add(name[:-1])
-    refusals = lists.refusals(cluster, only_new=scope.only_new)
+    refusals, doubts, units = lists.judge(cluster, only_new=scope.only_new)
     if accidental:
         refusals.append(accidental_matches_text(sorted(accidental)))
     objections = list(unusual_deletions(folders, expected_deletions, scope.wording.action))
     if expected_deletions != sum(folder.losses.total() for folder in folders):
-        objections = [one.objection for one in exclusions if one.objection] + objections
+        objections = [one.objection for one in exclusions if one.objection] + doubts + objections
     warnings = scope.naming.warnings + [one.warning for one in exclusions]
     for doubt, keys in doubted.items():
         others = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
         warnings.append(f"{key_text(keys[0])}{others}: {doubt}")
-    yield Verdict(refusals, objections, warnings, lists.units())
+    yield Verdict(refusals, objections, warnings, units)
 
 
 def _entries(

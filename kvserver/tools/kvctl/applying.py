@@ -39,14 +39,12 @@ class ApplyOptions:
     exit_code: bool
     yes: bool
 
-    def check(self, *, reads_standard_input: bool, prunes: bool) -> None:
+    def check(self, *, reads_standard_input: bool) -> None:
         """Raise `CommandFailed` if the options contradict each other."""
         if reads_standard_input and not self.yes and not self.dry_run:
             bad_arguments("import from standard input needs --yes or --dry-run")
         if self.exit_code and not self.dry_run:
             bad_arguments("--exit-code needs --dry-run")
-        if self.expect_deletions is not None and not prunes:
-            bad_arguments("--expect-deletions needs --prune")
 
     def check_drift(self, *names: str, differs: bool) -> None:
         """With --exit-code, raise `Drift` if the cluster differs from the named files."""

@@ -20,6 +20,7 @@ from kvserver.tools.cli.arguments import (
     EXIT_FAILED,
     CommandFailed,
     Switch,
+    bad_arguments,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.terminal import one_line
@@ -94,7 +95,9 @@ def import_auth(
     settings: CtlSettings, arguments: tuple[str, ...], prune: bool, apply: ApplyOptions
 ) -> None:
     [name] = arguments
-    apply.check(reads_standard_input=name == STANDARD_INPUT, prunes=prune)
+    apply.check(reads_standard_input=name == STANDARD_INPUT)
+    if apply.expect_deletions is not None and not prune:
+        bad_arguments("--expect-deletions needs --prune")
     with opened(name) as stream:
         file = read_access_file(stream)
     client = Connection(settings).client

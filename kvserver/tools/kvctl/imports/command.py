@@ -114,7 +114,7 @@ def _only_once(_: click.Context, option: click.Parameter, values: Sequence[str])
 @Switch.option("--diff", help="show how the values change, with secrets masked")
 @SHOW_SECRETS_OPTION
 @apply_options(
-    "the exact number of keys that --prune deletes, to confirm an import that looks like a "
+    "the exact number of deleted keys, which may be 0, to confirm an import that looks like a "
     "mistake, such as one that deletes more than half of a folder"
 )
 def import_keys(
@@ -133,7 +133,7 @@ def import_keys(
     apply: ApplyOptions,
 ) -> None:
     names = list(dict.fromkeys(arguments)) or [STANDARD_INPUT]
-    apply.check(reads_standard_input=STANDARD_INPUT in names, prunes=bool(prune or exclude))
+    apply.check(reads_standard_input=STANDARD_INPUT in names)
     if only_new and prune:
         bad_arguments("--only-new changes no existing key, so it can't be combined with --prune")
     scope = _scope_of(prefix, prune, strip_prefix, exclude, only_new=only_new)

@@ -45,6 +45,8 @@ def folder(db, cluster, settings, tmp_path, monkeypatch) -> Path:
     monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
     monkeypatch.setattr(views_changes, "SEARCH_SECONDS", SECONDS_MAX)
     monkeypatch.setattr(backup_changes, "VALUES_SECONDS", SECONDS_MAX)
+    # Earlier tests may have filled the shared cluster.
+    monkeypatch.setattr(backup_changes, "LISTED_SNAPSHOT_BYTES_MAX", 2**40)
     snapshot_directory.prepare(cluster)
     return directory_of(cluster) / "1"
 
@@ -128,7 +130,7 @@ def test_restore_writes_only_what_the_revision_replaced(folder, store, prefix, a
 
 
 @pytest.mark.parametrize("is_mixed", [False, True])
-def test_restore_is_refused_if_an_item_would_keep_a_newer_key(
+def test_restore_is_held_back_if_an_item_would_keep_a_newer_key(
     folder, store, prefix, as_admin, is_mixed: bool
 ) -> None:
     paths = [prefix + b"l/0/path", prefix + b"l/1/path"]
@@ -139,7 +141,7 @@ def test_restore_is_refused_if_an_item_would_keep_a_newer_key(
     page = as_admin.get(BACKUP, {"prefix": show(prefix)})
     preview = as_admin.get(href(page, "a[aria-label^='Restore previous']"), follow=True)
     assert ("l/1/public behind" in preview.text) == is_mixed
-    assert bool(select(preview, "#apply")) != is_mixed
+    assert ("No key is selected" in preview.text) == is_mixed
 
 
 def test_link_and_pages_are_only_for_those_who_may_open_the_backup(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from django.core.files.uploadedfile import SimpleUploadedFile
 
-from tests.console.support.previews import apply, ask, problem, values
+from tests.console.support.pages import text_of
+from tests.console.support.previews import apply, ask, press, values
 from tests.support.import_remedies import REMEDIES, Attempt
 
 pytestmark = pytest.mark.integration
@@ -27,6 +28,8 @@ def test_remedy_works(as_editor, store, prefix: bytes, name: str) -> None:
 
     for key, value in remedy.before.items():
         store.put(prefix + key.encode(), value.encode())
-    assert remedy.advice in problem(preview(remedy.mistake))
-    apply(as_editor, preview(remedy.corrected))
+    problem = "#form-error, .field .error, [data-state=unusual]"
+    assert remedy.advice in text_of(preview(remedy.mistake), problem)
+    page = preview(remedy.corrected)
+    apply(as_editor, press(as_editor, page, "Accept") if remedy.corrected.confirms else page)
     assert {key.decode(): value.decode() for key, value in values(prefix).items()} == remedy.after

@@ -1,5 +1,5 @@
-"""However keys are imported, copied or restored, each item of a list ends as it is in the source,
-or stays as it was. The lists, the options, the selection and another client's write are random."""
+"""However keys are imported, copied or restored, a list ends as it is in the source, or stays as it
+was. The lists, the options, the selection and another client's write are random."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def keys_of(items: list[Keys]) -> Keys:
     return SETTINGS | {f"l/{number}/{name}": value for number, name, value in fields}
 
 
-def item_of(keys: Keys, number: int) -> Keys:
-    return {key: value for key, value in keys.items() if key.startswith(f"l/{number}/")}
+def part_of(keys: Keys, folder: str) -> Keys:
+    return {key: value for key, value in keys.items() if key.startswith(folder)}
 
 
 @dataclass
@@ -109,7 +109,7 @@ def kvctl(one: Round, endpoint: str, path: Path) -> None:
     one.write(one.old)
     item = f"{one.folder}l/{one.random.randrange(len(one.source))}/"
     prune = f"--prune={one.folder}"
-    options = [[], [prune], [prune], ["--only-new"], [f"--prune={item}"]]
+    options = [[], *[[prune]] * 5, ["--only-new"], [f"--prune={item}"]]
     options += [[prune, f"--exclude={item}"], [prune, f"--exclude={item}x"]]
     words = ("import", str(path), f"--prefix={one.folder}", *one.random.choice(options))
     one.confirmed = one.keys()
@@ -168,7 +168,7 @@ ENTRANCES: dict[str, Callable[[Round, str], None]] = {
 
 
 @pytest.mark.parametrize("entrance", ENTRANCES)
-def test_each_item_ends_as_in_the_source_or_as_it_was(
+def test_list_ends_as_in_the_source_or_as_it_was(
     as_editor, server, store, prefix: bytes, tmp_path: Path, entrance: str
 ) -> None:
     changed_count = 0
@@ -180,7 +180,9 @@ def test_each_item_ends_as_in_the_source_or_as_it_was(
         ENTRANCES[entrance](one, server.client_url)
         result = one.keys()
         changed_count += result != one.confirmed
-        for number in range(ITEMS_MAX):
-            allowed = [item_of(keys, number) for keys in (keys_of(source), one.confirmed)]
-            assert item_of(result, number) in allowed, f"seed {seed}: {old} to {source}"
+        # The undo of a revision leaves the items alone that this revision didn't change.
+        items = [f"l/{number}/" for number in range(ITEMS_MAX)]
+        for unit in items if entrance == "undo revision" else ["l/"]:
+            allowed = [part_of(keys, unit) for keys in (keys_of(source), one.confirmed)]
+            assert part_of(result, unit) in allowed, f"seed {seed}: {old} to {source}"
     assert changed_count >= ROUNDS // 5, "too few changes were let through"

@@ -10,13 +10,14 @@ from django.urls import reverse
 
 from console.cluster_api import OutcomeUnknown
 from console.models import Job
+from tests.console.support.pages import text_of
 from tests.console.support.previews import (
     apply,
     apply_with,
     ask,
     fields_of,
     follow,
-    problem,
+    press,
     refuse,
     values,
 )
@@ -49,7 +50,7 @@ def test_copy_replaces_a_list_as_a_whole(as_editor, put, prefix) -> None:
     put("c/routes/0/path c/routes/0/public c/routes/1/path c/a c/b src/a src/b")
     put("src/routes/0/path", b"/admin")
     before = values(prefix)
-    assert 'or use "Also delete"' in problem(copy(as_editor, prefix))
+    assert 'or use "Also delete"' in text_of(copy(as_editor, prefix), "[data-state=unusual]")
     page = copy(as_editor, prefix, deletes="on")
     refused = apply(as_editor, page, ticked=fields_of(page)["ticked"][1:])
     assert "mixture" in refused.text and values(prefix) == before
@@ -60,7 +61,7 @@ def test_copy_replaces_a_list_as_a_whole(as_editor, put, prefix) -> None:
 def test_list_is_copied_without_its_leased_keys(as_editor, store, put, prefix) -> None:
     put("src/shards/0/size")
     store.client.put(prefix + b"src/shards/0/owner", "a", lease=store.client.grant_lease(600).ID)
-    apply(as_editor, copy(as_editor, prefix))
+    apply(as_editor, press(as_editor, copy(as_editor, prefix), "Accept"))
     assert values(prefix + b"c/") == {b"shards/0/size": b"v"}
 
 
@@ -111,11 +112,23 @@ def test_long_list_is_resumed_after_a_lost_response(as_editor, prefix, monkeypat
     assert len(values(prefix)) == 300
 
 
+def test_restore_of_one_item_objects_to_a_field_that_it_would_keep(as_editor, put, prefix) -> None:
+    revision = put("routes/0/path routes/1/path")
+    put("routes/1/path routes/1/public", b"new")
+    page = ask(as_editor, "restore_keys", prefix=prefix + b"routes/1/", revision=revision)
+    assert "routes/1/public behind" in text_of(page, "[data-state=unusual]")
+    assert "Nothing was changed" in apply(as_editor, page).text
+
+
 def test_one_of_several_records_is_restored(as_editor, put, prefix) -> None:
     revision = put("users/0/name users/1/name")
     put("users/0/name users/1/name users/2/name", b"new")
     page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
-    apply(as_editor, page, ticked=fields_of(page)["ticked"][:1])
+    page = press(as_editor, page, "Accept")  # the third record stays
+    assert (
+        "name it as the folder" in apply(as_editor, page, ticked=fields_of(page)["ticked"][:1]).text
+    )
+    apply(as_editor, ask(as_editor, "restore_keys", prefix=prefix + b"users/0/", revision=revision))
     assert list(values(prefix).values()) == [b"v", b"new", b"new"]
 
 

@@ -68,7 +68,6 @@ def test_prune_deletes_in_the_same_transaction_and_keeps_leases_and_neighbors(cl
         ("--prefix=/ --prune=/", b'{"a": 1, "old": 2}', "2 in /app/, 1 in /, 1 in /app-eu/"),
         ("--prefix=/app/ --prune=/app/ --expect-deletions=3", b'{"b": 1}', "but you expect 3"),
         ("--prune=/app/ --expect-deletions=0", ENTRY, "but you expect 0"),
-        ("--expect-deletions=1", ENTRY, "needs --prune"),
         ("--prefix=/app//", ENTRY, "empty folder name"),
         ("--prefix --dry-run", ENTRY, "got the option --dry-run"),
         ("--prune=/app/a/ --prefix=/app/", ENTRY, "no key under /app/a/"),
@@ -86,7 +85,7 @@ def test_prune_deletes_in_the_same_transaction_and_keeps_leases_and_neighbors(cl
         ("--format=yaml", ENTRY * 2, "--format ndjson"),
         ("--prune=/app/ --dry-run --exit-code", b'{"/app/a": 1}', "the cluster differs"),
     ],
-    ids=range(23),
+    ids=range(22),
 )
 def test_refused_import_changes_nothing(client, kvctl, options, data, message) -> None:
     result = kvctl("import", "--yes", *options.split(), stdin=data)

@@ -52,6 +52,7 @@ def test_remedy_works(client, kvctl, tmp_path: Path, name: str) -> None:
         (tmp_path / attempt.name).write_bytes(attempt.data("/app/"))
         options = [("--prefix", attempt.prefix), ("--strip-prefix", attempt.stripped)]
         options += [("--prune", attempt.prefix)] if attempt.deletes else []
+        options += [("--expect-deletions", "0")] if attempt.confirms else []
         words = [f"{option}={text.replace('@/', '/app/')}" for option, text in options if text]
         return kvctl("import", str(tmp_path / attempt.name), "--yes", *words)
 
@@ -220,8 +221,8 @@ OLD_LIST = "/c/routes/0/path /c/routes/0/public /c/routes/1/path"
 @pytest.mark.parametrize(
     ("options", "refusal"),
     [
-        ("", "leave /c/routes/0/public behind"),
-        ("--prune=/c/ --exclude=/c/routes/0/public", "add --exclude /c/routes/0/\n"),
+        ("", "leave /c/routes/0/public, /c/routes/1/path behind"),
+        ("--prune=/c/ --exclude=/c/routes/0/public", "add --exclude /c/routes/."),
     ],
 )
 def test_export_does_not_mix_two_lists(client, done, imported, options, refusal) -> None:
@@ -235,27 +236,51 @@ def test_export_does_not_mix_two_lists(client, done, imported, options, refusal)
 def test_item_with_another_number_of_digits_is_the_same_item(client, imported) -> None:
     put(client, "/c/l/00 /c/l/01")
     entries = [{"key": f"l/{number}", "value": 2} for number in range(2)]
-    assert "leave /c/l/00 behind" in imported(entries, "--prefix=/c/").err
+    assert "leave /c/l/00, /c/l/01 behind" in imported(entries, "--prefix=/c/").err
 
 
 @pytest.mark.parametrize(
-    "names", ["routes/1/url", "routes/1 routes/2", "routes/0/path routes/0/public", "10/0/0/7"]
+    ("names", "options"),
+    [
+        ("routes/1/path", "--prefix=/c/"),  # only the cluster has an item 0
+        ("routes/01/path", "--prefix=/c/"),
+        ("routes/0/path routes/0/public", "--prefix=/c/"),  # a shorter list
+        ("path", "--prefix=/c/routes/0/"),
+    ],
 )
-def test_numbered_keys_that_mix_no_item_are_set(client, imported, names) -> None:
-    put(client, f"{OLD_LIST} /c/10/0/0/5")
+def test_part_of_a_numbered_folder_is_imported_only_when_confirmed(
+    client, imported, names, options
+) -> None:
+    put(client, OLD_LIST)
+    before = contents(client)
     entries = [{"key": name, "value": 2} for name in names.split()]
-    assert imported(entries, "--prefix=/c/").code == 0
+    assert "looks like a list" in imported(entries, options).err and contents(client) == before
+    assert imported(entries, f"{options} --expect-deletions=0").code == 0
+    assert contents(client).keys() >= before.keys() and "2" in contents(client).values()
+
+
+@pytest.mark.parametrize("name", ["users/42/mail", "10/0/0/7", "mixed/1/name", "mixed/title"])
+def test_numbered_keys_outside_a_list_are_set(client, imported, name) -> None:
+    put(client, "/c/users/1/name /c/users/42/name /c/10/0/0/5 /c/mixed/0/name /c/mixed/title")
+    assert imported([{"key": name, "value": 2}], "--prefix=/c/").code == 0
+
+
+def test_key_with_a_lease_does_not_pass_to_another_item(client, imported) -> None:
+    put(client, "/c/routes/0/path /c/routes/1/path /c/a /c/b")
+    client.put("/c/routes/0/public", "true", lease=client.grant_lease(600).ID)
+    document = {"routes": [{"path": "/admin"}], "a": 1, "b": 1}
+    assert "leave /c/routes/0/public behind" in imported(document, "--prefix=/c/ --prune=/c/").err
 
 
 @pytest.mark.parametrize("exported", ["/users/", "/users/0/"])
-@pytest.mark.parametrize("options", ["", "--exclude=/users/2/"])
-def test_export_of_records_keeps_a_later_record(client, done, imported, exported, options) -> None:
+def test_export_of_records_keeps_a_later_record(client, done, imported, exported) -> None:
     put(client, "/users/0/name /users/0/mail /users/1/name")
     data = done("export", exported)
     put(client, "/users/2/name")
     expected = contents(client)
+    assert imported(data, "").code == 0  # it changes nothing
     client.put("/users/0/name", "wrong")
-    assert imported(data, options).code == 0 and contents(client) == expected
+    assert imported(data, "--expect-deletions=0").code == 0 and contents(client) == expected
 
 
 def test_only_new_adds_a_key_to_an_item_only_if_the_rest_is_equal(client, imported) -> None:
