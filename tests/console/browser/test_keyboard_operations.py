@@ -217,7 +217,7 @@ def test_user_can_add_a_learner_promote_it_make_it_leader_and_remove_it(
         expect_success(page, "m4")
         keys.link("View member")
         keys.link("Change addresses")
-        keys.field("Peer addresses", peer)
+        keys.field("Peer addresses", f"{peer}, {peer.replace('127.0.0.1', 'localhost')}")
         keys.button("Preview")
         keys.confirm("Change m4")
         expect_success(page, peer)

@@ -13,18 +13,18 @@ pytestmark = pytest.mark.system("console")
 
 def test_deselected_key_is_not_copied(tab: Visit, served_store: Store) -> None:
     for number in range(52):
-        served_store.put(b"/staging/%02d" % number, b'{"host": "db-staging", "pool": 5}')
-    served_store.put(b"/prod/00", b'{"host": "db-prod", "pool": 5} ')
+        served_store.put(b"/staging/app%02d" % number, b'{"host": "db-staging", "pool": 5}')
+    served_store.put(b"/prod/app00", b'{"host": "db-prod", "pool": 5} ')
     tab.open("/c/local/keys/copy?prefix=/staging/&target=/prod/")
     page = tab.page
     page.get_by_role("button", name="Preview", exact=True).click()
     tab.settle()
-    page.get_by_role("checkbox", name="/prod/00").uncheck()
+    page.get_by_role("checkbox", name="/prod/app00").uncheck()
     expect(page.locator("#apply")).to_have_text("Create 51 keys")
     expect(page.locator("#label > [data-fact=effect]")).to_have_count(1)
     expect(page.locator("[name=counted]")).to_have_count(49)
     page.get_by_role("button", name="Next").first.click()
-    expect(page.get_by_role("checkbox", name="/prod/51")).to_be_checked()
+    expect(page.get_by_role("checkbox", name="/prod/app51")).to_be_checked()
     tab.assert_accessible_in_all_layouts()
     page.get_by_role("button", name="Create 51 keys").click()
     expect(page.locator("h1")).to_have_text("Created 51 keys")
