@@ -191,7 +191,7 @@ def check_backup(console: ServeProcess, client: Client, backed_up: dict[str, Any
 def check_import(console: ServeProcess, admin: Visitor, client: Client, preview: str) -> None:
     """Check that an import still waits for its deletions to be accepted, and that it writes nothing
     after another client has added an item to its list."""
-    assert "until you accept them" in admin.open(preview)
+    assert "until you accept the changes" in admin.open(preview)
     client.put("/imported/list/2", "c")
     [accept] = select(admin.page, "button[name=include]")
     [form] = select(admin.page, ".differences")
