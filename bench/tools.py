@@ -126,18 +126,15 @@ def measure(count: int, size_bytes: int, rounds: int) -> list[dict[str, float]]:
                 raise WrongResult("Some keys were not copied.")
             return seconds
 
+        into_target = (f"--strip-prefix={SOURCE}", f"--prefix={TARGET}", "--yes")
         return [
             {
                 "export": kvctl("export", SOURCE, f"--output={name}/keys.ndjson"),
                 "YAML export": kvctl("export", SOURCE, f"--output={name}/keys.yaml"),
                 "diff": kvctl("diff", SOURCE, f"--from-rev={revision}"),
                 "history": kvctl("history", SOURCE, "--prefix"),
-                "import": checked(
-                    kvctl("import", f"{name}/keys.ndjson", f"--prefix={TARGET}", "--yes")
-                ),
-                "YAML import": checked(
-                    kvctl("import", f"{name}/keys.yaml", f"--prefix={TARGET}", "--yes")
-                ),
+                "import": checked(kvctl("import", f"{name}/keys.ndjson", *into_target)),
+                "YAML import": checked(kvctl("import", f"{name}/keys.yaml", *into_target)),
                 "copy in the console": checked(copy_seconds(console, admin)),
             }
             for _ in range(rounds)
