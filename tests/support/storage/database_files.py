@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import lmdb
@@ -71,3 +72,15 @@ def zero_page(path: Path, text: bytes) -> None:
     """Fill the pages that contain `text` with zeros."""
     for offset in offsets_of(path, text):
         overwrite(path, offset - offset % PAGE_BYTES, bytes(PAGE_BYTES))
+
+
+def copy_directory(source: Path, target: Path) -> Path:
+    """Copy a data directory without the preallocated part of its log. The member may be running, so
+    leave out temporary files, which it can rename at any moment."""
+
+    def copy(old: str, new: str) -> None:
+        with open(old, "rb") as file:
+            Path(new).write_bytes(file.read(256 * 1024))
+
+    temporary = shutil.ignore_patterns("*.tmp")
+    return shutil.copytree(source, target, ignore=temporary, copy_function=copy)

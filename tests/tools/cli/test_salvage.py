@@ -40,6 +40,7 @@ from tests.support.members.in_process import Member, running
 from tests.support.storage.damage import KINDS, damage_file
 from tests.support.storage.database_files import (
     PAGE_BYTES,
+    copy_directory,
     flip_bit,
     offsets_of,
     overwrite,
@@ -83,16 +84,6 @@ async def write_directories(base: Path) -> None:
     async with running(base / "second", backend_batch_interval=3600.0) as member:
         await put(member, LOGGED)
         copy_directory(base / "second", base / "restored")
-
-
-def copy_directory(source: Path, target: Path) -> None:
-    """Copy a data directory without the preallocated part of its log."""
-
-    def copy(old: str, new: str) -> None:
-        with open(old, "rb") as file:
-            Path(new).write_bytes(file.read(256 * 1024))
-
-    shutil.copytree(source, target, copy_function=copy)
 
 
 @pytest.fixture(scope="module")

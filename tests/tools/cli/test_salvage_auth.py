@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from kvserver.tools.kvutl.main import run as kvutl
 from kvserver.tools.kvutl.salvage_auth import MAYBE_ENABLED
 from tests.support.grpc_stubs import AuthStub
 from tests.support.members.in_process import Member, running
+from tests.support.storage.database_files import copy_directory
 
 pytestmark = pytest.mark.integration
 
@@ -45,13 +45,7 @@ async def crashed_directory(base: Path, *users: str, is_enabled: bool) -> Path:
     async with running(base / "second", **OPTIONS) as member:
         with suppress(grpc.RpcError):
             await member.kv.Put(rpc.PutRequest(key=b"anonymous"))
-        return shutil.copytree(base / "second", base / "old", copy_function=copy_beginning)
-
-
-def copy_beginning(old: str, new: str) -> None:
-    """Leave out the preallocated part of the log."""
-    with open(old, "rb") as file:
-        Path(new).write_bytes(file.read(256 * 1024))
+        return copy_directory(base / "second", base / "old")
 
 
 def damage(path: Path, *texts: bytes) -> None:
@@ -139,7 +133,7 @@ async def test_log_that_ends_before_authentication_was_enabled_opens_nothing(
         await add_user(member, "root")
         await member.kv.Put(rpc.PutRequest(key=b"damaged entry"))
         await AuthStub(member.channel).AuthEnable(rpc.AuthEnableRequest())
-        source = shutil.copytree(tmp_path / "first", tmp_path / "old", copy_function=copy_beginning)
+        source = copy_directory(tmp_path / "first", tmp_path / "old")
     os.unlink(source / DATABASE)
     damage(next(source.glob("member/wal/*.wal")), b"damaged entry")
     output, printed = salvage(source, capsys)
