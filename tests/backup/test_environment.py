@@ -274,7 +274,9 @@ def test_check_stops_if_the_restored_database_outgrows_its_estimate(url, monkeyp
     disk = SmallDisk(10**9)
     monkeypatch.setattr(shutil, "disk_usage", disk.usage)
     monkeypatch.setattr(importer, "FLUSH_ROWS", 1)
-    monkeypatch.setattr(importer.Importer, "flush", lambda _: setattr(disk, "size_bytes", 10**8))
+    monkeypatch.setattr(
+        importer.BackgroundFlusher, "begin", lambda _: setattr(disk, "size_bytes", 10**8)
+    )
     assert "too little space" in call("backup", "verify", url).err
     assert not os.listdir("tmp")
 

@@ -13,7 +13,7 @@ The main modules are:
     lmdb.py          `LmdbBackend`; environment.py opens its file, and file_lock.py locks it
     tables.py        the tables of the file
     write_buffer.py  changes since the last flush
-    flush.py         writes one buffer in one transaction
+    flush.py         writes one buffer in one transaction; a restore uses background_flusher.py
     defragment.py    copies the file while requests continue, then replaces it
     snapshot.py      a read-only view of one moment
     checksums.py     the checksum of each row, and the totals of each table

@@ -11,6 +11,7 @@ A record that would later stop the server is rejected here, with a message that 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from typing import Final
 
 from google.protobuf.message import DecodeError, Message
@@ -20,6 +21,7 @@ from kvserver.membership.codec import decode_conf_state, decode_downgrade, decod
 from kvserver.membership.ids import parse_id
 from kvserver.proto import auth_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend.api import NO_PAUSE, Backend, Pair
+from kvserver.storage.backend.background_flusher import BackgroundFlusher
 from kvserver.storage.backend.long_names import full_name, stored_key
 from kvserver.storage.backend.tables import (
     ALARM,
@@ -47,8 +49,8 @@ from kvserver.wire.key_value import numbers_of
 
 _SEPARATOR_OFFSET: Final = 8
 """The position of the `_` in a revision key."""
-FLUSH_ROWS = 50_000
-"""The number of imported rows per flush. It is high because the import waits for each flush."""
+FLUSH_ROWS = 20_000
+"""The number of imported rows per flush. Fewer need less memory, but more syncs of the disk."""
 COPIED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
 ROW_MESSAGES: dict[str, type[Message]] = {
     AUTH_ROLES: auth_pb2.Role,
@@ -82,14 +84,17 @@ class Importer:
         revision, or 0. The caller must `flush` the last rows. Raises ImageError for a record that
         is invalid in its table."""
         unflushed_rows = 0
-        for name, slices in tables:
-            for rows in slices:
-                self.add(name, rows)
-                unflushed_rows += len(rows)
-                if unflushed_rows >= FLUSH_ROWS or self._backend.pending_bytes >= FLUSH_BYTES_MAX:
-                    self.flush()
-                    unflushed_rows = 0
-                    on_flush()
+        with closing(BackgroundFlusher(self._backend)) as flusher:
+            for name, slices in tables:
+                for rows in slices:
+                    with flusher.pause:
+                        self.add(name, rows)
+                    unflushed_rows += len(rows)
+                    if unflushed_rows >= FLUSH_ROWS or flusher.waiting_bytes >= FLUSH_BYTES_MAX:
+                        flusher.begin()
+                        unflushed_rows = 0
+                        on_flush()
+            flusher.finish()
         if bump is None:
             return 0
         revision = bump.revision_after(main_of(self._last_revision))

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
+from kvserver.errors import FatalError
 from kvserver.proto import kv_pb2
+from kvserver.storage.backend.check import check_file
+from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import MEMBERS, MEMBERS_REMOVED
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
@@ -59,6 +64,44 @@ def test_record_that_is_no_key_value_is_refused(record: bytes) -> None:
         pytest.raises(ImageError, match="revision 2 is not a valid KeyValue"),
     ):
         Importer(MemoryBackend()).run(image.tables(), None)
+
+
+def records(count: int, value_bytes: int) -> list[tuple[bytes, bytes]]:
+    return [
+        (
+            revision(2 + n),
+            kv_pb2.KeyValue(key=b"%d" % n, value=bytes(value_bytes)).SerializeToString(),
+        )
+        for n in range(count)
+    ]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("FLUSH_ROWS", 20), ("FLUSH_BYTES_MAX", 20_000)])
+def test_import_with_many_flushes_stores_every_row_and_buffers_few(
+    tmp_path: Path, monkeypatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(f"kvserver.storage.bbolt.importer.{limit}", value)
+    rows, path, buffered = records(400, 1000), str(tmp_path / "db"), []
+    with closing(LmdbBackend(path, 1 << 24)) as backend:
+        importer = Importer(backend, on_records=lambda _: buffered.append(backend.pending_bytes))
+        flushes = []
+        importer.run([(b"key", ([row] for row in rows))], None, lambda: flushes.append(1))
+        importer.flush()
+    assert len(flushes) == 20 and max(buffered) < 42_000
+    check_file(path)
+    with closing(LmdbBackend(path, 1 << 24)) as backend:
+        assert list(chain(*backend.scan_all())) == rows
+
+
+@pytest.mark.parametrize("count", [1, 3], ids=["the last flush", "an earlier flush"])
+def test_failed_flush_ends_the_import(tmp_path: Path, monkeypatch, count: int) -> None:
+    monkeypatch.setattr("kvserver.storage.bbolt.importer.FLUSH_ROWS", 1)
+    slices = ([row] for row in records(count, 2 << 20))
+    with (
+        closing(LmdbBackend(str(tmp_path / "db"), 1 << 20)) as backend,
+        pytest.raises(FatalError, match="flush"),
+    ):
+        Importer(backend).run([(b"key", slices)], None)
 
 
 @pytest.mark.parametrize("command", ["hashkv", "kubernetes analyze"])
