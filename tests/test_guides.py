@@ -66,7 +66,8 @@ def test_guide_without_a_topic_lists_the_topics() -> None:
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        (["../index"], 'unknown topic "../index"; choose one of: tutorial, '),
+        (["../nonesuch"], 'no topic or section matches "../nonesuch"; choose one of: tutorial, '),
+        (["?"], 'no topic or section matches "?"; choose one of: tutorial, '),
         (["guarantees", "x"], 'unknown section "x"; choose one of: guarantees-and-their-limits, '),
     ],
 )
@@ -84,17 +85,39 @@ def test_unknown_guide_lists_the_choices(words: list[str], error: str) -> None:
         ("recovery root password", "## Root's password is lost"),
         ("maintenance defragment", "## Defragment"),  # other headings have this word too
         ("alerts EtcdSlowDisk", "## Prometheus alerts"),  # only in the section's text
+        ("quorum lost", "### quorum-lost"),
+        ("cluster ID mismatch", "### `cluster ID mismatch`"),
+        ("mismatch ID cluster", "### `cluster ID mismatch`"),
+        ("backup damaged files", "### Damaged files"),  # not in the topic "backup"
+        ("EtcdSlowDisk", "## Prometheus alerts"),
+        ("ltnp assign", "### `listen …`"),  # far apart in the section's text
     ],
 )
 def test_section_is_found_by_its_words(words: str, heading: str) -> None:
-    result = call("guide", *words.split())
-    assert (result.code, result.out.partition("\n")[0]) == (0, heading)
+    for result in call("guide", *words.split()), call("guide", words):
+        assert (result.code, result.out.partition("\n")[0]) == (0, heading)
+
+
+@pytest.mark.parametrize(
+    ("words", "heading"),
+    [
+        ("timeline", "Timelines"),
+        ("disk full", "disk-almost-full"),
+        ("refused", "`--force-new-cluster is refused`"),  # its anchor looks like an option
+        ("kvserver yourself", "If you run kvserver yourself"),
+    ],
+)
+def test_matches_are_listed_as_commands_that_print_them(words: str, heading: str) -> None:
+    listed = re.findall(r"(?m)^  kvctl (guide .*?)  +# (.*)$", call("guide", *words.split()).err)
+    assert heading in [title for _, title in listed]
+    for command, title in listed:
+        assert call(*command.split()).out.partition("\n")[0].lstrip("# ") == title
 
 
 def test_words_of_several_headings_list_only_those_sections() -> None:
     result = call("guide", "errors", "learner")
     assert (result.code, result.out) == (128, "")
-    assert result.err.startswith('Error: several sections match "learner"; choose one of: ')
+    assert result.err.startswith('Error: several sections match "learner":\n')
     assert "rpc-not-supported-for-learner" in result.err and "no-leader" not in result.err
 
 

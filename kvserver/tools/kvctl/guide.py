@@ -13,55 +13,86 @@ from kvserver.tools.cli.arguments import Command, bad_arguments
 
 PICTURE = re.compile(r"^!\[.*\]\(.*\)$\n*", re.MULTILINE)
 
+Sections = list[tuple[str, guides.Section]]
+"""Sections, each with the topic of its guide."""
+
 
 @click.command(
     "guide",
     cls=Command,
     arguments="[<topic> [<section>...]]",
     help="Print a guide, or list the topics. To print one section, add words of its heading. "
+    "Without a topic, the words are searched for in all guides. "
     "The topics alerts.yaml and dashboard.json are files for Prometheus and Grafana.",
 )
 def guide(arguments: tuple[str, ...]) -> None:
     topics = guides.topics()
-    if not arguments:
+    words = " ".join(arguments).split()
+    if not words:
         width = max(map(len, topics), default=0)
         for topic, path in topics.items():
             print(f"{topic:{width}}  {guides.sections(path)[0].title}")
         return
-    if arguments[0] in guides.FILES:
-        if len(arguments) > 1:
-            bad_arguments(f"{arguments[0]} is a file, and has no sections")
-        print((guides.FILES_DIRECTORY / arguments[0]).read_text(encoding="utf-8"), end="")
+    if words[0] in guides.FILES:
+        if len(words) > 1:
+            bad_arguments(f"{words[0]} is a file, and has no sections")
+        print((guides.FILES_DIRECTORY / words[0]).read_text(encoding="utf-8"), end="")
         return
-    if arguments[0] not in topics:
-        _refuse(f'unknown topic "{arguments[0]}"', topics)
-    sections = guides.sections(topics[arguments[0]])
-    query = " ".join(arguments[1:])
-    found = _search(sections, query) if query else sections[:1]
-    if len(found) != 1:
-        problem = "several sections match" if found else "unknown section"
-        _refuse(f'{problem} "{query}"', (section.anchor for section in found or sections))
-    print(PICTURE.sub("", found[0].text).rstrip())
+    everything = [(topic, part) for topic, path in topics.items() for part in guides.sections(path)]
+    own = [(topic, part) for topic, part in everything if topic == words[0]]
+    query = " ".join(words[1:] if own else words)
+    found = [] if query else own[:1]
+    if _words(query):
+        # A heading in another guide is a better match than a mention in the text of this guide.
+        found = (
+            _search_headings(own, query)
+            or _search_headings(everything, " ".join(words))
+            or _search_texts(own or everything, query)
+        )
+    if not found and own:
+        _refuse(f'unknown section "{query}"', (part.anchor for _, part in own))
+    if not found:
+        _refuse(f'no topic or section matches "{query}"', topics)
+    if len(found) > 1:
+        lines = [f"  kvctl guide {topic} {_name(part)}  # {part.title}" for topic, part in found]
+        bad_arguments("\n".join([f'several sections match "{query}":', *lines]))
+    print(PICTURE.sub("", found[0][1].text).rstrip())
 
 
-def _search(sections: list[guides.Section], query: str) -> list[guides.Section]:
-    """Return the section with the anchor `query`, or else those whose headings have all of its
-    words, or else the innermost sections that contain it."""
+def _search_headings(sections: Sections, query: str) -> Sections:
+    """Return each guide's last section with the anchor `query`, or else the sections that have all
+    of its words in their heading or topic."""
     words = set(_words(query))
-    by_anchor = [part for part in sections if part.anchor == guides.anchor_of(query)]
-    by_heading = [part for part in sections if words.issubset(_words(part.title))]
-    phrase = re.compile(r"\b" + r"\W+".join(_words(query)) + r"\b", re.IGNORECASE)
-    by_text = [part for part in sections if phrase.search(part.text)]
-    innermost = [
-        part
-        for part in by_text
-        if not any(other.level > part.level and other.text in part.text for other in by_text)
+    anchor = guides.anchor_of(query).lstrip("-")
+    by_anchor = {topic: part for topic, part in sections if _name(part) == anchor}
+    return list(by_anchor.items()) or [
+        (topic, part) for topic, part in sections if words <= {*_words(f"{topic} {part.title}")}
     ]
-    return by_anchor[-1:] or by_heading or innermost
+
+
+def _search_texts(sections: Sections, query: str) -> Sections:
+    """Return the sections that contain `query`, or else all of its words. The text of subsections
+    doesn't count."""
+    words = _words(query)
+    by_phrase = []
+    by_words = []
+    for topic, part in sections:
+        text = _words(re.split(r"\n##+ ", part.text)[0])
+        if set(words).issubset(text):
+            by_words.append((topic, part))
+            if f" {' '.join(words)} " in f" {' '.join(text)} ":
+                by_phrase.append((topic, part))
+    return by_phrase or by_words
+
+
+def _name(section: guides.Section) -> str:
+    """Return a section's anchor without leading hyphens, which would make it an option."""
+    return section.anchor.lstrip("-")
 
 
 def _words(text: str) -> list[str]:
-    return re.findall(r"\w+", text.lower())
+    """Return the words of `text` without a final "s", so that "timeline" finds "Timelines"."""
+    return [word.removesuffix("s") for word in re.findall(r"\w+", text.lower())]
 
 
 def _refuse(problem: str, choices: Iterable[str]) -> NoReturn:
