@@ -129,6 +129,11 @@ def test_fatal_error_of_the_server_names_a_guide(tmp_path: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     last = json.loads(done.stderr.splitlines()[-1])
     assert last["guide"] == "kvctl guide recovery a-member-doesnt-start"
+    # errors.md says which fields have the reason.
+    assert last["level"] == "fatal" and last["error"].isidentifier()
+    assert re.match("the member stops: .*this Keydeck only reads format", last["msg"])
+    explanation = call("guide", "errors", "a-member-exits").out
+    assert "`msg` has the reason, after `the member stops:`" in explanation
 
 
 def test_guides_and_alerts_link_only_to_installed_sections() -> None:
