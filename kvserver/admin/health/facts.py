@@ -10,6 +10,8 @@ from enum import Enum, StrEnum, auto
 
 from kvserver.client.promotion import over_quota_text
 
+FOREIGN_ADDRESS = "another cluster responds at its address"
+
 
 class Server(StrEnum):
     """The program that a member runs. The values are display texts."""

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from kvserver.admin.health.facts import (
+    FOREIGN_ADDRESS,
     Cause,
     Member,
     Observation,
@@ -139,7 +140,11 @@ def check_members_without_status(
             summary += f" ({'; '.join(reasons)})"
         first = group[0].member
         command = ""
-        if observation.has_quorum and observation.peers and key in (State.DOWN, State.NOT_STARTED):
+        if FOREIGN_ADDRESS in reasons:
+            advice = "Decide which cluster to keep before you start or replace a member."
+        elif (
+            observation.has_quorum and observation.peers and key in (State.DOWN, State.NOT_STARTED)
+        ):
             advice += " Remove or replace a member only if it is permanently lost."
             if key is State.NOT_STARTED:
                 command = f"kvctl member remove {first.hex_id}"
@@ -194,8 +199,9 @@ def check_endpoints(observation: Observation, rows: Sequence[MemberHealth]) -> I
             "Another cluster responds",
             f"The cluster at {', '.join(observation.foreign_endpoints)} doesn't have the ID "
             f"{observation.cluster_id:x}. Did you restore it?",
-            "If not, applications that use this address "
-            "reach the wrong data: stop that server, or remove the address from their endpoints.",
+            "If you did, stop the old members, and keep them stopped. If not, applications that "
+            "use this address reach the wrong data: stop that server, or remove the address from "
+            "their endpoints.",
         )
 
 

@@ -28,7 +28,7 @@ from cryptography import x509
 
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, Timer
-from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
+from kvserver.admin.health.facts import FOREIGN_ADDRESS, Cause, Member, MemberStatus, Observation
 from kvserver.admin.health.log_progress import LogProgress
 from kvserver.admin.health.metrics import ACTIVE_PEERS, SERVER_ID, read_metrics
 from kvserver.client.client import Client
@@ -418,7 +418,7 @@ class Observer:
             result.endpoint for result in results if self._is_foreign(result)
         )
         if foreign.intersection(endpoints):
-            return replace(member, failure="another cluster responds at its address")
+            return replace(member, failure=FOREIGN_ADDRESS)
         return replace(member, failure="no usable client URL")
 
     def _with_repair_state(self, member: Member, result: EndpointResult) -> Member | None:

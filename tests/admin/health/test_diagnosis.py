@@ -179,6 +179,22 @@ def test_lost_quorum_finding_says_when_the_cause_may_be_a_network_partition(
     assert ("cut off" in finding.summary) == may_be_cut_off
 
 
+@pytest.mark.parametrize("is_foreign", [True, False])
+def test_member_is_to_be_started_unless_another_cluster_has_its_address(is_foreign: bool) -> None:
+    failure = "another cluster responds at its address" if is_foreign else "connection refused"
+    first = replace(M1, status=None, failure=failure, cause=Cause.NOT_READY)
+    findings = diagnose(confirmed(first, M2, M3)).findings
+    [advice] = [finding.advice for finding in findings if finding.id == "member-down"]
+    assert ("Start it again" in advice) != is_foreign
+    assert ("Decide which cluster to keep" in advice) == is_foreign
+
+
+def test_other_cluster_has_advice_for_a_restore_and_for_a_mistake() -> None:
+    findings = diagnose(confirmed(M1, foreign_endpoints=("http://m2:2379",))).findings
+    [advice] = [finding.advice for finding in findings if finding.id == "other-cluster"]
+    assert "If you did, stop the old members" in advice and "If not, " in advice
+
+
 def test_member_that_only_its_peers_can_reach_is_no_spare() -> None:
     health = diagnose(confirmed(M1, M2, silent(3), peers=ALL))
     assert health.survives == 0 and "can fail" not in health.quorum_finding.summary
