@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from typing import NoReturn
 
 import click
 
@@ -49,10 +47,10 @@ def guide(arguments: tuple[str, ...]) -> None:
             or _search_headings(everything, " ".join(words))
             or _search_texts(own or everything, query)
         )
-    if not found and own:
-        _refuse(f'unknown section "{query}"', (part.anchor for _, part in own))
     if not found:
-        _refuse(f'no topic or section matches "{query}"', topics)
+        problem = "unknown section" if own else "no topic or section matches"
+        choices = [_name(part) for _, part in own] or list(topics)
+        bad_arguments(f'{problem} "{query}"; choose one of: {", ".join(choices)}')
     if len(found) > 1:
         lines = [f"  kvctl guide {topic} {_name(part)}  # {part.title}" for topic, part in found]
         bad_arguments("\n".join([f'several sections match "{query}":', *lines]))
@@ -71,17 +69,12 @@ def _search_headings(sections: Sections, query: str) -> Sections:
 
 
 def _search_texts(sections: Sections, query: str) -> Sections:
-    """Return the sections that contain `query`, or else all of its words. The text of subsections
-    doesn't count."""
+    """Return the sections whose text, without subsections, has `query` or else all its words."""
     words = _words(query)
-    by_phrase = []
-    by_words = []
-    for topic, part in sections:
-        text = _words(re.split(r"\n##+ ", part.text)[0])
-        if set(words).issubset(text):
-            by_words.append((topic, part))
-            if f" {' '.join(words)} " in f" {' '.join(text)} ":
-                by_phrase.append((topic, part))
+    texts = {(topic, part): _words(re.split(r"\n##+ ", part.text)[0]) for topic, part in sections}
+    by_words = [found for found, text in texts.items() if set(words).issubset(text)]
+    phrase = f" {' '.join(words)} "
+    by_phrase = [found for found in by_words if phrase in f" {' '.join(texts[found])} "]
     return by_phrase or by_words
 
 
@@ -93,7 +86,3 @@ def _name(section: guides.Section) -> str:
 def _words(text: str) -> list[str]:
     """Return the words of `text` without a final "s", so that "timeline" finds "Timelines"."""
     return [word.removesuffix("s") for word in re.findall(r"\w+", text.lower())]
-
-
-def _refuse(problem: str, choices: Iterable[str]) -> NoReturn:
-    bad_arguments(f"{problem}; choose one of: {', '.join(choices)}")
