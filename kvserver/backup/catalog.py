@@ -316,7 +316,8 @@ class Period:
         elif files:
             file = files[-1]
             name = file.series
-            time_ms = format.read_changes(self.target, file).times_ms[revision - file.first]
+            changes = format.unpack_changes(self.download_changes(snapshot, file))
+            time_ms = changes.times_ms[revision - file.first]
         [series] = (series for series in self.series if series.name == name)
         point = Point(revision, time_ms)
         return Moment(self, snapshot, revision, point.time, files, series, point)
@@ -370,7 +371,7 @@ class Period:
         if revision >= limit:
             return limit
         if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
-            times_ms = format.read_changes(self.target, earlier[-1]).times_ms
+            times_ms = format.unpack_changes(self.download_changes(snapshot, earlier[-1])).times_ms
             revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
         # A missing file could contain more changes from before `time`. So `revision` must be the
         # series' last revision, or the file with the next revision must exist.
@@ -391,12 +392,23 @@ class Period:
                 raise self._missing(reached + 1)
         return files
 
+    def download_changes(self, snapshot: StoredSnapshot, file: ChangesFile) -> bytes:
+        """Like `format.download_changes`, with advice for a restore that begins at `snapshot`."""
+        try:
+            return format.download_changes(self.target, file)
+        except Damaged as damage:
+            if not damage.revision:  # the file may be intact, but have a newer format
+                raise
+            raise _lost_changes(str(damage), max(file.first, snapshot.revision + 1)) from None
+
     def _missing(self, revision: int) -> Damaged:
-        return Damaged(
-            f"the changes of revision {revision} are missing in {self.target.url}; revision "
-            f"{revision - 1} is the last before the missing changes",
-            revision,
-        )
+        problem = f"the changes of revision {revision} are missing in {self.target.url}"
+        return _lost_changes(problem, revision)
+
+
+def _lost_changes(problem: str, revision: int) -> Damaged:
+    advice = f"to restore the last state before the damage, use --rev {revision - 1}"
+    return Damaged(f"{problem}; {advice}", revision)
 
 
 def _parent_end_revision(series: Series) -> int:
@@ -502,6 +514,8 @@ class Catalog:
         """Return the newest period. Raises `NotRestorable` if there is no period."""
         if not self.periods:
             text = f"there is no backup in {self.target.url}"
+            if self.series:
+                text = f"the backup in {self.target.url} has no usable snapshot"
             raise NotRestorable("; ".join([text, *self.problems]))
         return self.periods[-1]
 

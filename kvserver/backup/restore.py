@@ -320,7 +320,7 @@ class State:
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
         """Yield the content of `files` in order. They are unpacked one at a time, because a small
         file can hold megabytes of compressed values."""
-        download = partial(format.download_changes, self.moment.target)
+        download = partial(self.moment.period.download_changes, self.moment.snapshot)
         return map(format.unpack_changes, read_ahead(download, files, lambda one: one.size_bytes))
 
     def compacted(self, revision: int, superseded_by: int) -> Iterator[list[Pair]]:

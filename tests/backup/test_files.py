@@ -150,7 +150,7 @@ def write_change_of_users(target: Target, series: str, index: int, point=format.
 def test_newer_format_is_named(target: Target, tmp_path: Path) -> None:
     path = changes_file(tmp_path, 23)
     path.write_bytes(path.read_bytes().replace(b"backup 1", b"backup 2"))
-    with pytest.raises(Damaged, match="has format 2, which needs a newer Keydeck"):
+    with pytest.raises(Damaged, match=r"has format 2, which needs a newer Keydeck$"):
         value(target)
 
 
@@ -171,6 +171,43 @@ def test_missing_changes_are_not_taken_for_an_idle_time(target, tmp_path: Path, 
     for moment in ({}, {"time": T + 235}):
         with pytest.raises(Damaged, match=f"the changes of revision {first} are missing"):
             value(target, **moment)
+
+
+def overwrite_four_bytes(path: Path) -> None:
+    path.write_bytes(path.read_bytes()[:-4] + b"XXXX")
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, overwrite_four_bytes])
+@pytest.mark.parametrize("first", [21, 23])
+def test_error_for_lost_changes_advises_the_last_intact_revision(target, tmp_path, damage, first):
+    damage(changes_file(tmp_path, first))
+    for moment in ({}, {"time": T + 242}, {"revision": first}):
+        with pytest.raises(Damaged, match=f"before the damage, use --rev {first - 1}$"):
+            value(target, **moment)
+    assert value(target, revision=first - 1) == f"v{first - 1}"
+
+
+def test_advised_revision_is_the_snapshots_if_the_damaged_file_begins_before_it(target, tmp_path):
+    path = changes_file(tmp_path, 21)
+    # The checksum covers the name, so the renamed file is damaged.
+    path.rename(path.with_name(path.name.replace(f"-{21:019}-", f"-{19:019}-")))
+    with pytest.raises(Damaged, match=r"its checksum is wrong; .* use --rev 20$"):
+        value(target)
+    assert value(target, revision=20) == "v20"
+
+
+def test_backup_without_its_only_snapshot_is_not_called_empty(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path))
+    with pytest.raises(NotRestorable, match="there is no backup in"):
+        value(target)
+    write_series(target, T, range(2, 5), snapshots=[2])
+    [path] = tmp_path.glob("snapshots/*")
+    content = path.read_bytes()
+    path.unlink()
+    with pytest.raises(NotRestorable, match=r"^the backup in .* has no usable snapshot"):
+        value(target)
+    path.write_bytes(content)
+    assert value(target) == "v4"
 
 
 def test_noted_loss_splits_its_period_and_expires_with_its_snapshot(tmp_path: Path) -> None:
