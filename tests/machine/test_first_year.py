@@ -274,7 +274,8 @@ class Year:
         m1.run("kvctl del /shop/orders/0000 --prefix")
         source = f'--backup /mnt/backup/keydeck --at "{before}"'
         m1.run(f"kvctl export /shop/ {source} -o shop.ndjson")
-        m1.run("kvctl import shop.ndjson --yes")
+        # The orders are numbered from 0, like a list, and newer ones may have been added.
+        m1.run("kvctl import shop.ndjson --yes --expect-deletions 0")
         self.check(m1)
 
     def rehearse(self) -> None:

@@ -148,7 +148,7 @@ REMEDIES = {
         ITEM,
     ),
     "exported record, confirmed": Remedy(
-        "only if these are independent records",
+        "If these are independent records",
         Attempt(line("@/l/0/a"), JSON),
         {"confirms": True},
         ITEM | {"l/0/a": "1"},

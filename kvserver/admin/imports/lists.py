@@ -160,7 +160,8 @@ class Lists:
             return f"the list {name} is replaced as a whole, but {leaves}. {advice}"
         return (
             f"{name} looks like a list or an item of one, but {leaves}, which could mix old and "
-            f"new items. {advice}. Confirm the {words.action} only if these are independent records"
+            f"new items. If these are independent records, confirm the {words.action}. If it is "
+            f"a list: {advice}"
         )
 
     def _note_first_items(self, key: bytes) -> None:
