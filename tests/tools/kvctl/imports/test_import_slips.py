@@ -222,7 +222,7 @@ OLD_LIST = "/c/routes/0/path /c/routes/0/public /c/routes/1/path"
     ("options", "refusal"),
     [
         ("", "leave /c/routes/0/public, /c/routes/1/path behind"),
-        ("--prune=/c/ --exclude=/c/routes/0/public", "add --exclude /c/routes/."),
+        ("--prune=/c/ --exclude=/c/routes/0/public", "add --exclude /c/routes/\n"),
     ],
 )
 def test_export_does_not_mix_two_lists(client, done, imported, options, refusal) -> None:
