@@ -110,8 +110,11 @@ class Lists:
         # etcd omits leases from a list of names.
         found = cluster.readable_keys(unknown)
         left = [kv.key for kv in found if kv.mod_revision >= since and self._is_left_behind(kv)]
-        verdict = ListVerdict([], [], sorted(units & set(map(unit_of, self.changed))))
         mixed = mixed_units(unit_of, changed, sorted({*self.withheld, *left}))
+        # A user who overrules an objection says that the folder has independent records. Other
+        # clients may then go on adding records, so the folder is no longer a unit.
+        changed_units = units & set(map(unit_of, self.changed))
+        verdict = ListVerdict([], [], sorted(changed_units - mixed.keys()))
         for unit, keys in mixed.items():
             texts = verdict.refusals if unit in self.spelled_out else verdict.objections
             if len(texts) < KEYS_SHOWN:

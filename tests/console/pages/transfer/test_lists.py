@@ -122,14 +122,23 @@ def test_restore_of_one_item_objects_to_a_field_that_it_would_keep(as_editor, pu
 
 def test_one_of_several_records_is_restored(as_editor, put, prefix) -> None:
     revision = put("users/0/name users/1/name")
-    put("users/0/name users/1/name users/2/name", b"new")
+    put("users/0/name users/1/name", b"new")
     page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
-    page = press(as_editor, page, "Accept")  # the third record stays
     assert (
         "name it as the folder" in apply(as_editor, page, ticked=fields_of(page)["ticked"][:1]).text
     )
     apply(as_editor, ask(as_editor, "restore_keys", prefix=prefix + b"users/0/", revision=revision))
-    assert list(values(prefix).values()) == [b"v", b"new", b"new"]
+    assert list(values(prefix).values()) == [b"v", b"new"]
+
+
+def test_accepted_records_are_selected_singly_while_more_are_added(as_editor, put, prefix) -> None:
+    revision = put("users/0/name users/1/name")
+    put("users/0/name users/1/name users/2/name", b"new")
+    page = ask(as_editor, "restore_keys", prefix=prefix, revision=revision)
+    page = press(as_editor, page, "Accept")  # the third record stays
+    put("users/3/name", b"new")
+    apply(as_editor, page, ticked=fields_of(page)["ticked"][:1])
+    assert list(values(prefix).values()) == [b"v", b"new", b"new", b"new"]
 
 
 @pytest.mark.parametrize(

@@ -122,6 +122,23 @@ def test_retry_does_not_overwrite_another_client(client, replace_all, at_writes)
     assert contents(client) == dict.fromkeys(OLD, "v") | {"/app/new/000": "theirs"}
 
 
+def test_confirmed_records_are_restored_while_a_program_adds_more(
+    client, kvctl, at_writes, tmp_path: Path
+) -> None:
+    path = tmp_path / "orders.ndjson"
+    client.txn(then=[Put(f"/orders/{number}", "paid") for number in range(3)])
+    assert kvctl("export", "/orders/", "-o", str(path)).code == 0
+    client.delete("/orders/1")
+    numbers = iter(range(3, 10))
+    at_writes(range(1, 10), lambda send: client.put(f"/orders/{next(numbers)}", "new") and send())
+    # Until the user confirms that these are records, the folder is guarded as a list.
+    assert "another client" in kvctl("import", str(path), "-y").err
+    assert "looks like a list" in kvctl("import", str(path), "-y").err
+    assert client.get("/orders/1") is None
+    assert kvctl("import", str(path), "-y", "--expect-deletions=0").code == 0
+    assert [kv.value for kv in client.iterate("/orders/")] == [b"paid"] * 3 + [b"new"] * 2
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_after_the_current_transaction(client, replace_all, at_writes, number) -> None:
     at_writes(range(2, 3), lambda send: signal.raise_signal(number) or send())
