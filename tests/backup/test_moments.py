@@ -72,7 +72,7 @@ def test_list_shows_only_what_can_be_restored(tmp_path: Path, damage) -> None:
     assert [(part["firstRevision"], part["lastRevision"]) for part in parts] == [(2, 4), (12, 14)]
     for part in parts:
         assert read_catalog(open_target(str(tmp_path))).find(time=part["end"])
-    assert "revision 4 is the last" in call("backup", "verify", str(tmp_path), "--rev=7").err
+    assert "use --rev 4" in call("backup", "verify", str(tmp_path), "--rev=7").err
 
 
 @pytest.mark.parametrize(("seconds", "revision"), [(None, 4), (15, 3)])
